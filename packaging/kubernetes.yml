@@ -128,6 +128,8 @@ spec:
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
+            # A server sends its clients back to the Service only while that has a ready pod.
+            - {name: ETCD_LOAD_BALANCER, value: "kvraft.$(POD_NAMESPACE).svc:2379"}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

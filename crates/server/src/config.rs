@@ -232,6 +232,9 @@ pub enum ConfigError {
     /// The tracing server address has no port.
     #[error("tracing-server: expected host:port")]
     TracingServer,
+    /// The address of the load balancer has no port.
+    #[error("load-balancer: expected host:port")]
+    LoadBalancer,
     /// The flight recorder's ring is too small.
     #[error("flight-recorder: expected off, or at least {}MiB", FLIGHT_RECORDER_MIN >> 20)]
     FlightRecorder,
@@ -320,6 +323,9 @@ impl ServerConfig {
         }
         if self.tracing_server.as_deref().is_some_and(lacks_port) {
             return Err(ConfigError::TracingServer);
+        }
+        if self.load_balancer.as_deref().is_some_and(lacks_port) {
+            return Err(ConfigError::LoadBalancer);
         }
         if !is_identity(&self.tracing_identity()) {
             return Err(ConfigError::TracingIdentity);

@@ -8,7 +8,6 @@ pub(crate) mod driver;
 pub(crate) mod edge;
 pub(crate) mod flight;
 pub(crate) mod guard_updater;
-pub(crate) mod keep_alive_search;
 pub(crate) mod location;
 pub(crate) mod memory;
 pub(crate) mod redirects;

@@ -94,6 +94,8 @@ spec:
             {{- end }}
           env:
             {{- include "kvraft.podVariables" . | nindent 12 }}
+            # A server sends its clients back to the Service only while that has a ready pod.
+            - {name: ETCD_LOAD_BALANCER, value: "{{ $name }}.$(POD_NAMESPACE).svc:2379"}
             {{- with (.Values.rootPassword).secretName }}
             - name: ETCD_ROOT_PASSWORD
               valueFrom:

@@ -14,13 +14,19 @@
 //!   failed it too;
 //! - at most `CALL_COUNT_MAX` calls are remembered. Any further call gets the longest hold.
 
+mod keep_alives;
+mod peers;
 mod watchers;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, checksum, checksum_append, checksum_seeded};
 
-pub use self::watchers::{Resumption, Watchers};
+pub use self::{
+    keep_alives::KeepAliveSearch,
+    peers::Peers,
+    watchers::{Resumption, Watchers},
+};
 use crate::{
     lanes::node::{Stall, Unavailability},
     messages::Failure,

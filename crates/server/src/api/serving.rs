@@ -122,6 +122,7 @@ impl Ports {
             incarnation,
             request_timeout: config.request_time_max(),
             election_timeout: config.election_timeout,
+            load_balancer: config.load_balancer.clone(),
             replicates_reads: options.replicate_reads,
             stopping: stopping.clone(),
             members: config.members.clone(),

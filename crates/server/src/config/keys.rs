@@ -235,6 +235,16 @@ declare_config! {
             unset: "5s plus two election timeouts",
             help: "how long a request may wait; reading a large range may take longer",
         }
+        load_balancer: Option<String> as Optional<Plain> {
+            key: "load-balancer",
+            default: None,
+            example: r#""kvraft.default.svc:2379""#,
+            unset: "none",
+            etcd: ["load-balancer"],
+            help: "`host:port` of the [load balancer](../guides/operations.md#behind-one-address) \
+                   in front of the members; no client is asked to reconnect while it refuses \
+                   connections",
+        }
         slow_request_time: Duration as Parsed {
             key: "slow-request-time",
             default: Duration::from_millis(300),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_replica::policy::redirect::Peers;
 use kvraft_replica::{Fatal, Frame, PeerIdentity};
 use kvraft_store::Identity;
 
@@ -13,7 +14,7 @@ use crate::{
     config::ServerOptions,
     observe::{logs::hex, tracer},
     peers::{ConnectionKind, PeerEvent, PeerListener, ReplaceRequest, Replaced},
-    runtime::{driver::Driver, edge::ServerEdge, redirects::Redirects, replace::replace_member},
+    runtime::{driver::Driver, edge::ServerEdge, replace::replace_member},
 };
 
 /// The recipients of peer events.
@@ -33,11 +34,11 @@ impl PeerListener for PeerEvents {
             PeerEvent::Connected { peer } => {
                 self.driver.on_connected(peer);
                 self.tokens.on_peer();
-                self.with_redirects(|redirects| redirects.on_connected(peer));
+                self.update_peers(|peers| peers.on_connected(peer));
             }
             PeerEvent::Disconnected { peer } => {
                 self.driver.on_disconnected(peer, false);
-                self.with_redirects(|redirects| redirects.on_disconnected(peer));
+                self.update_peers(|peers| peers.on_disconnected(peer));
             }
             PeerEvent::Superseded { peer, .. } => {
                 if let Some(edge) = self.edge.upgrade() {
@@ -59,7 +60,7 @@ impl PeerListener for PeerEvents {
 
     fn on_silent(&self, peer: MemberId) {
         self.driver.on_disconnected(peer, true);
-        self.with_redirects(|redirects| redirects.on_silent(peer));
+        self.update_peers(|peers| peers.on_silent(self.driver.now(), peer));
     }
 
     fn on_bulk_reconnected(&self, peer: MemberId) {
@@ -140,9 +141,9 @@ impl PeerEvents {
         }
     }
 
-    fn with_redirects(&self, update: impl FnOnce(&Redirects)) {
+    fn update_peers(&self, update: impl FnOnce(&mut Peers)) {
         if let Some(edge) = self.edge.upgrade() {
-            update(&edge.redirects);
+            update(&mut edge.redirects.peers.lock());
         }
     }
 
@@ -153,7 +154,7 @@ impl PeerEvents {
         if let Some(edge) = self.edge.upgrade() {
             if edge.scheduler.on_frame(peer, &payload)
                 || edge.delegation.on_frame(peer, &payload)
-                || edge.redirects.on_frame(peer, &payload)
+                || edge.redirects.on_frame(|| self.driver.now(), peer, &payload)
             {
                 return true;
             }

@@ -1,6 +1,6 @@
 //! Tests which clients an unavailable server redirects to other members, and when.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{fs, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -14,7 +14,7 @@ use kvraft_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 use tokio::{
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     time::{Instant, sleep, timeout},
 };
 use tonic::{Code, Request, Status, Streaming, codegen::http, transport::Channel};
@@ -234,6 +234,24 @@ async fn watch_stays_if_its_key_has_changed_just_before_its_creation() {
     stop_all(servers).await;
 }
 
+/// A restarted server creates a watcher without a start revision only once it has caught up.
+#[apply(simulated_test)]
+async fn watch_stays_while_a_further_watcher_waits_for_a_leader() {
+    let (servers, configs, _directory) = start().await;
+    stop_all(servers).await;
+    let first = run(&configs[0]).await;
+    let (sender, requests) = futures::channel::mpsc::unbounded();
+    sender.unbounded_send(watch_request("k", 2)).unwrap();
+    let mut watches = WatchClient::new(channel(&configs[0]));
+    let mut responses = watches.watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    sender.unbounded_send(watch_request("k", 0)).unwrap();
+    sleep(3 * configs[0].request_time_max()).await;
+    let second = run(&configs[1]).await;
+    assert!(responses.message().await.unwrap().unwrap().created);
+    stop_all([first, second]).await;
+}
+
 #[apply(simulated_test)]
 async fn watch_stays_if_the_revision_after_its_last_event_is_compacted() {
     let (mut servers, configs, _directory) = start().await;
@@ -330,17 +348,37 @@ async fn is_asked_to_reconnect(config: &ServerConfig) -> bool {
     false
 }
 
-/// Runs in real time, because a simulation reports unlimited free space.
-#[apply(bounded_test)]
-async fn returning_client_must_reconnect_beside_a_healthy_quorum() {
+/// Asks a member with a full disk, beside a healthy quorum. Needs real time, because a simulation
+/// reports unlimited free space.
+async fn is_asked_to_reconnect_behind(load_balancer: Option<SocketAddr>) -> bool {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
     configs[2].limits.disk_reserve = 1 << 60;
+    configs[2].load_balancer = load_balancer.map(|address| address.to_string());
+    // Shortens the holds of a call that is never asked to reconnect.
+    configs[2].request_timeout = Some(Duration::from_secs(1));
     let servers = run_all(&configs).await;
     until(async || http_get(servers[2].local_addr(), "/health").await.contains("STALLED")).await;
     until(async || http_get(servers[0].local_addr(), "/health").await.contains(" 200 ")).await;
-    assert!(is_asked_to_reconnect(&configs[2]).await);
+    let is_asked = is_asked_to_reconnect(&configs[2]).await;
     stop_all(servers).await;
+    is_asked
+}
+
+#[apply(bounded_test)]
+async fn returning_client_must_reconnect_beside_a_healthy_quorum() {
+    assert!(is_asked_to_reconnect_behind(None).await);
+}
+
+#[apply(bounded_test)]
+async fn returning_client_must_reconnect_only_if_the_load_balancer_accepts_connections() {
+    // A bound socket refuses connections until it listens.
+    let balancer = TcpSocket::new_v4().unwrap();
+    balancer.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = balancer.local_addr().ok();
+    assert!(!is_asked_to_reconnect_behind(address).await);
+    let _listener = balancer.listen(16).unwrap();
+    assert!(is_asked_to_reconnect_behind(address).await);
 }
 
 /// A load balancer would have no ready member for the new connection.

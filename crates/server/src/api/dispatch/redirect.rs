@@ -43,7 +43,8 @@ impl Dispatcher {
                 let message = call.message.map(|message| &message[..]);
                 let call = self.service.call_id((uri.path(), headers), message, age);
                 let needs_leader = needs_leader(headers);
-                self.service.decide_redirect(Attempt { call, client, needs_leader, age, reason })
+                let attempt = Attempt { call, client, needs_leader, age, reason };
+                self.service.decide_redirect(attempt).await
             }
         };
         call.decided = Some((reason, decision));

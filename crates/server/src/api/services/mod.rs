@@ -120,6 +120,8 @@ pub(crate) struct ServiceState {
     /// The longest that a client waits.
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
+    /// The address through which clients reach any ready member.
+    pub(crate) load_balancer: Option<String>,
     /// Whether gets enter the log; see [`kvraft_replica::policy::replicated_read`].
     pub(crate) replicates_reads: bool,
     /// Cancelled at shutdown, which ends all streams.

@@ -25,7 +25,10 @@ use super::{
 };
 use crate::{
     api::auth::token,
-    runtime::{client_memory::Account, redirects::AUDIT_REPORT_INTERVAL},
+    runtime::{
+        client_memory::Account,
+        redirects::{AUDIT_REPORT_INTERVAL, refuses_connections},
+    },
 };
 
 impl Service {
@@ -48,12 +51,12 @@ impl Service {
         CallId::of_request(host, path, message, deadline)
     }
 
-    pub(crate) fn decide_redirect(&self, attempt: Attempt) -> Decision {
+    pub(crate) async fn decide_redirect(&self, attempt: Attempt) -> Decision {
         let now = self.0.driver.now();
         let redirects = &self.0.edge.redirects;
         // No member would accept the request, so its client must learn the cause.
         if attempt.reason == Reason::AuditBlocked
-            && !redirects.can_another_audit(&self.published_status())
+            && !redirects.can_another_audit(now, &self.published_status())
         {
             return Decision::Fail(now);
         }
@@ -63,7 +66,7 @@ impl Service {
                 let account = self.account();
                 let at = redirect.at.max(account.keep_alive_search.lock().redirect_at_min(now));
                 let redirect = Redirect { at, ..redirect };
-                Decision::Redirect(self.request_reconnect_if_returning(&account, redirect))
+                Decision::Redirect(self.request_reconnect_if_returning(&account, redirect).await)
             }
             Decision::Fail(_) => decision,
         }
@@ -71,18 +74,28 @@ impl Service {
 
     /// Makes a client that may know only one address open a new connection to it. Its call is
     /// then held only until the `GOAWAY` has been sent.
-    fn request_reconnect_if_returning(&self, account: &Account, redirect: Redirect) -> Redirect {
+    async fn request_reconnect_if_returning(
+        &self,
+        account: &Account,
+        redirect: Redirect,
+    ) -> Redirect {
         let now = self.0.driver.now();
         let redirects = &self.0.edge.redirects;
-        if redirect.keeps_returning
+        let is_admitted = redirect.keeps_returning
             && !account.reconnect.is_cancelled()
-            && redirects.may_others_serve(&self.published_status())
-            && redirects.redirector.lock().admit_reconnect(now, account.opened_at.elapsed())
-        {
-            account.reconnect.cancel();
-            return Redirect { at: redirect.at.min(now + HOLD_MIN), ..redirect };
+            && redirects.may_others_serve(now, &self.published_status())
+            && redirects.redirector.lock().admit_reconnect(now, account.opened_at.elapsed());
+        if !is_admitted {
+            return redirect;
         }
-        redirect
+        // Silent peers may have a quorum or not, and only the load balancer knows which.
+        if let Some(address) = &self.0.load_balancer
+            && refuses_connections(address).await
+        {
+            return redirect;
+        }
+        account.reconnect.cancel();
+        Redirect { at: redirect.at.min(self.0.driver.now() + HOLD_MIN), ..redirect }
     }
 
     /// Waits until `reason` may have passed, but not beyond `until` or the server's shutdown.
@@ -133,7 +146,12 @@ impl Service {
         loop {
             tokio::time::sleep(AUDIT_REPORT_INTERVAL).await;
             if let Some(peers) = edge.peers.get() {
-                edge.redirects.report_audit(log, &self.published_status(), peers);
+                edge.redirects.report_audit(
+                    self.0.driver.now(),
+                    log,
+                    &self.published_status(),
+                    peers,
+                );
             }
         }
     }
@@ -198,7 +216,8 @@ impl StreamRedirect {
             let redirector = &state.edge.redirects.redirector;
             let now = state.driver.now();
             let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
-            let redirect = self.service.request_reconnect_if_returning(&self.account, redirect);
+            let redirect =
+                self.service.request_reconnect_if_returning(&self.account, redirect).await;
             let until = redirect.at.min(now + self.kind.hold_max());
             tokio::select! {
                 () = state.driver.sleep_until(until) => {}

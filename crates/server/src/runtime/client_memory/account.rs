@@ -14,12 +14,12 @@ use bytes::Bytes;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
+use kvraft_replica::policy::redirect::KeepAliveSearch;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{ClientPools, Pools, Waiter};
-use crate::runtime::keep_alive_search::KeepAliveSearch;
 
 /// Messages up to this size are not charged: an open call already uses as much memory.
 pub(crate) const SMALL_SIZE_BYTES: usize = 4 << 10;

@@ -12,8 +12,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The address is free, because each trial has a network namespace of its own.
-pub(super) const ADDRESS: &str = "127.0.0.1:2379";
+/// An address of the clients' host, which the members reach too. It is free, because each trial has
+/// a network namespace of its own.
+pub(super) const ADDRESS: &str = "10.77.0.254:2379";
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

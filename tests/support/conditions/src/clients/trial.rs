@@ -120,6 +120,10 @@ impl Run {
         let mut cluster = Cluster::new(server, directory, 3).await?;
         let network = Network::new(&mut cluster)?;
         cluster.add_flag("--bcrypt-cost=4");
+        // The Helm chart sets this variable too. etcd ignores it.
+        for member in &mut cluster.servers {
+            member.environment.push(("ETCD_LOAD_BALANCER".into(), service::ADDRESS.into()));
+        }
         cluster.start_and_wait(&cluster.indexes()).await?.context("the cluster does not form")?;
         cluster.make_first_leader().await?;
         if access == Access::Password {

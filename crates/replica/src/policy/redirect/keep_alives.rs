@@ -20,21 +20,22 @@ const SEARCH_TIME: Duration = Duration::from_millis(1200);
 
 /// The recent rejections of one connection's keep-alive stream.
 #[derive(Debug, Default)]
-pub(crate) struct KeepAliveSearch {
+pub struct KeepAliveSearch {
     ends_at: Instant,
     is_last_held: bool,
 }
 
 impl KeepAliveSearch {
     /// Returns the hold of this rejection. The first of a search has none.
-    pub(crate) fn on_rejection(&mut self, now: Instant) -> Option<Duration> {
+    pub fn on_rejection(&mut self, now: Instant) -> Option<Duration> {
         self.is_last_held = now < self.ends_at && !self.is_last_held;
         self.ends_at = now + SEARCH_TIME;
         self.is_last_held.then_some(REOPEN_TIME)
     }
 
     /// The earliest time to redirect a request that arrives now.
-    pub(crate) fn redirect_at_min(&self, now: Instant) -> Instant {
+    #[must_use]
+    pub fn redirect_at_min(&self, now: Instant) -> Instant {
         if now < self.ends_at { now + REQUEST_HOLD } else { now }
     }
 }
