@@ -82,9 +82,9 @@ pub(super) fn exempt_if_unrepaired(server: &Server, copy: &SimDisk, out: &mut Fi
 mod tests {
     #[test]
     fn every_exemption_is_a_documented_limit() {
-        let page = include_str!("../../../../docs/reference/guarantees.md");
+        let page = include_str!("../../../../docs/internals/simulator.md");
         for super::Exemption(name) in super::ALL {
-            assert!(page.contains(&format!("`{name}`")), "guarantees.md lacks {name}");
+            assert!(page.contains(&format!("`{name}`")), "simulator.md lacks {name}");
         }
     }
 }

@@ -236,7 +236,7 @@ impl Summary<'_> {
         };
         let medians: Vec<_> = self.totals.per_seed.iter().map(median).collect();
         println!("the median seed had {}", medians.join(", "));
-        println!("\nexemptions, for the limits in docs/reference/guarantees.md");
+        println!("\nexemptions, which docs/internals/simulator.md explains");
         for (name, count) in self.totals.exemptions().into_iter().filter(|(_, count)| *count > 0) {
             println!("  {name:<28} {count}");
         }
