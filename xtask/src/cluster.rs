@@ -1,17 +1,16 @@
 //! A local cluster of kvraft or etcd, which is detected from the binary's file name, and the
 //! queries that check it through `etcdctl`.
 
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvraft_harness::{Authority, Certificate, deref_to_field};
 use kvraft_launcher::{Program, without_settings};
 use kvraft_ports::free_ports;
 use serde_json::Value;
 
-use crate::certificate::Certificate;
 use crate::run::{json_output, output, wait_for};
 
 /// Timeout for a cluster to start, elect a leader or converge.
@@ -51,19 +50,7 @@ pub(crate) struct Cluster {
     pub(crate) known: Vec<usize>,
 }
 
-impl Deref for Cluster {
-    type Target = kvraft_launcher::Cluster;
-
-    fn deref(&self) -> &Self::Target {
-        &self.processes
-    }
-}
-
-impl DerefMut for Cluster {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.processes
-    }
-}
+deref_to_field!(Cluster, processes: kvraft_launcher::Cluster);
 
 impl Cluster {
     /// Starts three servers with their data in `folder`, and waits until they are healthy. Reserves
@@ -124,7 +111,7 @@ impl Cluster {
 
     /// Writes a certificate to `folder`, which the servers present from their next start on.
     pub(crate) fn enable_client_tls(&mut self, folder: &Path) -> Result<()> {
-        let files = Certificate::make(folder)?;
+        let files = Authority::create(folder, "authority")?.issue("server")?;
         for server in &mut self.servers {
             server.has_client_tls = true;
             server.flags.push(format!("--cert-file={}", files.certificate.display()));

@@ -5,7 +5,6 @@ mod break_raft;
 mod browser_tests;
 mod budget;
 mod bugs;
-mod certificate;
 mod chaos;
 mod chart;
 mod ci;
@@ -132,7 +131,7 @@ enum Job {
     /// Build the Debian package, install it into a directory, and start the server as its unit does
     Packages {
         /// Package this program instead of building one
-        #[arg(long, alias = "kvraft", value_name = "FILE")]
+        #[arg(long, value_name = "FILE")]
         binary: Option<PathBuf>,
     },
     /// Build the program of the packages, with profile-guided optimization, as target/pgo/kvraft

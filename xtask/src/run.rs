@@ -114,9 +114,7 @@ pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
 
 /// Creates a folder, or deletes its contents.
 pub(crate) fn empty_folder(folder: &Path) -> Result<()> {
-    if folder.exists() {
-        std::fs::remove_dir_all(folder)?;
-    }
+    kvraft_harness::remove_folder(folder)?;
     Ok(std::fs::create_dir_all(folder)?)
 }
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use kvraft_harness::remove_folder;
 use kvraft_tour::{File, Plan};
 use kvraft_trace::run::{Run, runs_of};
 
@@ -87,22 +88,4 @@ fn build_simulator(root: &Path, rustc: &Path, out: &Path) -> Result<()> {
 fn write(path: &Path, contents: impl AsRef<[u8]>) -> Result<()> {
     fs::create_dir_all(path.parent().context("the path has no parent")?)?;
     fs::write(path, contents).with_context(|| format!("writing {}", path.display()))
-}
-
-fn remove_folder(folder: &Path) -> Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder).with_context(|| format!("removing {}", folder.display()))?;
-    }
-    Ok(())
-}
-
-/// Lists files recursively, sorted by path.
-fn files_below(folder: &Path) -> Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("reading {}", folder.display()))? {
-        let path = entry?.path();
-        files.extend(if path.is_dir() { files_below(&path)? } else { vec![path] });
-    }
-    files.sort();
-    Ok(files)
 }

@@ -1,8 +1,10 @@
 //! Checks that links between documents point to existing files and headings, and that quoted code
 //! and commands match their sources.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+
+use kvraft_harness::repository_path;
 
 /// Returns the tracked files that match `pattern`, one on each line. `*` also matches `/`.
 fn tracked_files(pattern: &str) -> String {
@@ -22,15 +24,14 @@ fn paths_that_releases_name_lead_somewhere() {
 
 #[test]
 fn links_lead_somewhere() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let listing = tracked_files("*.md");
     assert!(listing.lines().any(|path| path == "README.md"), "git lists the documents: {listing}");
     let mut broken = Vec::new();
     for path in listing.lines() {
         // Treat a file with an uncommitted deletion as empty.
-        let text = std::fs::read_to_string(root.join(path)).unwrap_or_default();
+        let text = std::fs::read_to_string(repository_path(path)).unwrap_or_default();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split([')', ' ']).next()) {
-            if !link.contains("://") && !leads_somewhere(&root.join(path), link) {
+            if !link.contains("://") && !leads_somewhere(&repository_path(path), link) {
                 broken.push(format!("{path}: {link}"));
             }
         }
@@ -60,16 +61,12 @@ fn anchor(line: &str) -> String {
 
 #[test]
 fn a_link_needs_its_heading() {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("README.md");
+    let readme = repository_path("README.md");
     assert!(leads_somewhere(&readme, "#run"));
     assert!(leads_somewhere(&readme, "docs/guides/replacing-etcd.md#with-etcds-flags"));
     for link in ["#no-such-heading", "docs/guides/operations.md#first-steps", "docs/nothing.md"] {
         assert!(!leads_somewhere(&readme, link), "{link}");
     }
-}
-
-fn repository_path(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
 }
 
 fn read(path: &str) -> String {

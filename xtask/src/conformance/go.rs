@@ -115,9 +115,7 @@ impl Go {
     fn copy(&self, theirs: &str, name: &str) -> Result<PathBuf> {
         let copy = self.programs.join(name);
         // An earlier run may have left a copy with other changes.
-        if copy.exists() {
-            fs::remove_dir_all(&copy)?;
-        }
+        kvraft_harness::remove_folder(&copy)?;
         let mut command = Command::new("cp");
         command.args(["--recursive", "--no-preserve=mode", "--no-target-directory"]);
         output(command.arg(theirs).arg(&copy))?;

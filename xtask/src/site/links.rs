@@ -7,8 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-
-use super::files_below;
+use kvraft_harness::files_below;
 
 pub(super) fn check(site: &Path) -> Result<()> {
     let site = site.canonicalize()?;

@@ -5,9 +5,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use kvraft_harness::files_below;
 use kvraft_tour::source::{folder_page, text_page};
 
-use super::{files_below, write};
+use super::write;
 
 /// The address of a file's page, without `.html`. Web hosts omit hidden folders such as `.github`.
 pub(super) fn page_name(path: &Path) -> String {

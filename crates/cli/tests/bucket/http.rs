@@ -1,17 +1,9 @@
-//! Minimal HTTP on the loopback address.
+//! The framing of HTTP messages, for a proxy that forwards, cuts and delays their bytes.
 
 use std::{
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read as _},
     net::TcpStream,
 };
-
-/// Returns the body of a successful response.
-pub(crate) fn get(port: u16, path: &str) -> io::Result<Vec<u8>> {
-    let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-    let (head, body) = read_message(&socket, true)?;
-    if head.starts_with("HTTP/1.0 2") { Ok(body) } else { Err(io::Error::other(head)) }
-}
 
 /// Reads the head and the undecoded body of a request or response. Avoids waiting for the end of
 /// the connection, which SeaweedFS can delay by many seconds.
@@ -30,8 +22,6 @@ pub(crate) fn read_message(socket: &TcpStream, has_body: bool) -> io::Result<(St
         reader.read_exact(&mut body)?;
     } else if lower.contains("transfer-encoding: chunked") {
         while !body.ends_with(b"0\r\n\r\n") && reader.read_until(b'\n', &mut body)? > 0 {}
-    } else if lower.starts_with("http/1.0 200") {
-        reader.read_to_end(&mut body)?;
     }
     Ok((head, body))
 }

@@ -17,6 +17,7 @@ mod store;
 
 use std::{
     fs,
+    net::SocketAddr,
     path::PathBuf,
     process::{Command, Output},
     thread,
@@ -25,6 +26,7 @@ use std::{
 
 use kvraft_base::Prng;
 use kvraft_client::Client;
+use kvraft_http::Request;
 use kvraft_launcher::Guard;
 use tokio::runtime::Runtime;
 
@@ -79,7 +81,7 @@ impl Site {
         let address = kvraft_ports::free_address();
         let log = self.folder.join(format!("backup-{}.log", address.port()));
         let line = format!("backup --continuous {arguments} --listen-metrics {address}");
-        Backup { running: nodes::spawn(&mut self.command(&line), &log), log, port: address.port() }
+        Backup { running: nodes::spawn(&mut self.command(&line), &log), log, metrics: address }
     }
 
     fn put(&mut self, key: String, size_bytes: usize) -> i64 {
@@ -121,10 +123,17 @@ fn number_after(label: &str, text: &str) -> Option<i64> {
 struct Backup {
     running: Guard,
     log: PathBuf,
-    port: u16,
+    metrics: SocketAddr,
 }
 
 impl Backup {
+    /// Returns the body of a successful response from the metrics address.
+    fn get(&self, path: &str) -> Option<String> {
+        let response =
+            Request::new(self.metrics, &format!("GET {path}"), "").send_blocking().ok()?;
+        response.status.is_success().then_some(response.body)
+    }
+
     fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
@@ -138,8 +147,8 @@ impl Backup {
     fn wait_for(&mut self, metric: &str, least: i64) -> i64 {
         let reached = kvraft_wait::retry(TEST_TIME_MAX, || {
             assert!(self.running.child.try_wait().unwrap().is_none(), "exited: {}", self.log());
-            let page = String::from_utf8(http::get(self.port, "/metrics").unwrap_or_default());
-            let value = number_after(&format!("\nkvraft_backup_{metric} "), &page.unwrap());
+            let page = self.get("/metrics").unwrap_or_default();
+            let value = number_after(&format!("\nkvraft_backup_{metric} "), &page);
             value.filter(|value| *value >= least).ok_or_else(|| self.log())
         });
         reached.unwrap()
@@ -198,7 +207,7 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     assert_fails(&site.run(&format!("backup {PREFIX}")), &["is a prefix"]);
 
     for path in ["/readyz", "/metrics?ready"] {
-        assert_eq!(http::get(first.port, path).unwrap(), b"ok\n");
+        assert_eq!(first.get(path).unwrap(), "ok\n");
     }
     site.proxy.state.lock().is_down = true;
     let revision = site.put("large".into(), 1_200_000);

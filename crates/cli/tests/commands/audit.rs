@@ -11,10 +11,10 @@ use kvraft_client::proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use serde_json::Value;
 
 use crate::{
-    discovery::post,
+    fixtures::{call_page, open_page},
     nodes::{
-        KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes,
-        run, run_with_input, spawn, stderr, success, text,
+        Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes, run,
+        run_with_input, stderr, success, text,
     },
 };
 
@@ -196,16 +196,13 @@ fn requests_of_the_web_page_are_logged_with_its_user() {
             &node.execute(&Vec::from_iter(command.split(' ').chain(["--command-timeout=60s"]))),
         );
     }
-    let output = node.data.with_extension("ui");
-    let flags = ["--write", "--user=alice:a", "--command-timeout=60s", "--endpoints", &node.client];
-    let _page = spawn(Command::new(KVRAFT).arg("ui").args(flags), &output);
-    let printed = node.wait_for_text("Ctrl-C", || fs::read_to_string(&output).unwrap());
-    let url = printed.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
+    let flags = ["--user=alice:a", "--command-timeout=60s", "--endpoints", &node.client];
+    let (_page, url) = open_page(&node, &flags);
 
     // In base64, the keys are `k` and `x`.
-    post(url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
-    post(url, "key", r#"{"key":"aw=="}"#);
-    post(url, "write", r#"{"key":"eA==","expected":0,"action":{"put":"MQ=="}}"#);
+    call_page(&url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
+    call_page(&url, "key", r#"{"key":"aw=="}"#);
+    call_page(&url, "write", r#"{"key":"eA==","expected":0,"action":{"put":"MQ=="}}"#);
     for (action, key, outcome) in
         [("KV/Txn", "k", "success"), ("KV/Range", "k", "success"), ("KV/Txn", "x", "failure")]
     {

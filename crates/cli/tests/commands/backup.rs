@@ -4,26 +4,21 @@ mod completeness;
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     path::Path,
     process::{Command, Output, Stdio},
 };
 
-use crate::nodes::{
-    KVRAFT, assert_fails, assert_succeeds, found, nodes, run, signal, spawn, success, text,
+use crate::{
+    fixtures::{ETCD_3_4, unpack, write_etcd_data},
+    nodes::{
+        KVRAFT, assert_fails, assert_succeeds, found, nodes, run, signal, spawn, success, text,
+    },
 };
 
 /// Runs `restore` or `import`.
 fn load(command: &str, source: &Path, data: &Path, flags: &[&str]) -> Output {
     run(&[&[command, text(source), "--data-dir", text(data)], flags].concat())
-}
-
-pub(crate) fn unpack(packed: &[u8], to: &Path) {
-    let mut bytes = Vec::new();
-    flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes).unwrap();
-    fs::create_dir_all(to.parent().unwrap()).unwrap();
-    fs::write(to, bytes).unwrap();
 }
 
 /// A backup restores to a new cluster, including users. Existing data is not overwritten, and a
@@ -109,11 +104,7 @@ fn salvage_saves_all_but_the_damaged_record() {
     });
     let segment = fs::File::options().write(true).open(path).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&segment, b"?", offset as u64).unwrap();
-    nodes[0].wait_for_text("[-]data_corruption", || {
-        let mut connection = TcpStream::connect(&nodes[0].client).unwrap();
-        connection.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
-        std::io::read_to_string(connection).unwrap()
-    });
+    nodes[0].wait_for_text("[-]data_corruption", || nodes[0].request("GET /readyz").body);
     let checked = nodes[0].execute(&["status", "--check"]);
     assert_fails(&checked, &["CRITICAL damage: s0 has damaged data", "kvraft export"]);
     nodes[0].put("recent", "2");
@@ -154,11 +145,7 @@ fn interrupted_backup_removes_its_file() {
 fn etcd_data_directory_is_imported() {
     let nodes = nodes("import", 1);
     let etcd = nodes[0].data.with_extension("etcd");
-    let samples = (
-        include_bytes!("../../../../testdata/etcd-3.7/snapshot.db.gz"),
-        include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"),
-    );
-    unpack(samples.0, &etcd.join("member/snap/db"));
+    unpack("etcd-3.7/snapshot.db.gz", &etcd.join("member/snap/db"));
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
     // The etcd directory has no WAL yet, so the import fails and suggests `--skip-wal`.
     assert_fails(&run(&import), &["--skip-wal"]);
@@ -180,7 +167,7 @@ fn etcd_data_directory_is_imported() {
     let notes = ["not verified", "for each other member, too, with its own --name"];
     let flags = [&members[..], &["--skip-hash-check"]].concat();
     assert_succeeds(&load("import", &copy, &new, &flags), &notes);
-    unpack(samples.1, &etcd.join("member/wal/0.wal"));
+    unpack("etcd-3.7/log.wal.gz", &etcd.join("member/wal/0.wal"));
     let summary = ["revision 17", "hash 3779582133", "Users: 2, roles: 1; authentication is off"];
     assert_succeeds(&run(&import), &summary);
 }
@@ -188,7 +175,7 @@ fn etcd_data_directory_is_imported() {
 #[test]
 fn restore_accepts_the_flags_and_defaults_of_etcdutl() {
     let folder = crate::nodes::folder("restore-etcdutl");
-    unpack(include_bytes!("../../../../testdata/etcd-3.7/snapshot.db.gz"), &folder.join("s.db"));
+    unpack("etcd-3.7/snapshot.db.gz", &folder.join("s.db"));
     let line = "restore s.db --name m1 --initial-cluster m1=https://a:2380,m2=https://b:2380 \
         --initial-advertise-peer-urls https://a:2380 --initial-cluster-token t --wal-dir wal \
         --skip-hash-check=false --bump-revision 100 --mark-compacted=true \
@@ -250,11 +237,7 @@ fn import_refuses_to_drop_v2_keys() {
     let etcd = nodes[0].data.with_extension("etcd");
     let data = &nodes[0].data;
     let database = etcd.join("member/snap/db");
-    unpack(include_bytes!("../../../../testdata/etcd-3.4/db.gz"), &database);
-    let snap = include_bytes!("../../../../testdata/etcd-3.4/store.snap.gz");
-    unpack(snap, &etcd.join("member/snap/9.snap"));
-    let log = include_bytes!("../../../../testdata/etcd-3.4/log.wal.gz");
-    unpack(log, &etcd.join("member/wal/0.wal"));
+    write_etcd_data(ETCD_3_4, &etcd);
     let keys = r#"v2 API (3: "/gone", "/late", "/service/leader")"#;
     assert_fails(&load("import", &etcd, data, &[]), &[keys, "--skip-v2"]);
     assert_succeeds(&load("import", &etcd, data, &["--skip-v2"]), &[keys, "revision 4"]);

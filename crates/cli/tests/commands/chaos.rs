@@ -2,8 +2,6 @@
 
 use std::{
     fs,
-    io::Write as _,
-    net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Output, Stdio},
@@ -12,9 +10,12 @@ use std::{
 use kvraft_wait::retry;
 use serde_json::Value;
 
-use crate::nodes::{
-    KVRAFT, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, folder, run, signal, spawn,
-    stdout, success, text,
+use crate::{
+    fixtures::call_page,
+    nodes::{
+        KVRAFT, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, folder, run, signal, spawn,
+        stdout, success, text,
+    },
 };
 
 /// `kvraft chaos` in `root`, with its temporary files in `root/tmp`. Shell scripts find this
@@ -258,17 +259,6 @@ fn local_cluster_is_partitioned_killed_and_repaired() {
     assert!(cluster.child.wait().unwrap().success(), "{:?}", fs::read_to_string(root.join("log")));
 }
 
-/// Sends a request to the API of the page at `url`, and returns the response's body.
-fn call_page(url: &str, name: &str, body: &str) -> Value {
-    let (host, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
-    let mut stream = TcpStream::connect(host).unwrap();
-    stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
-    let head = format!("POST /{token}api/{name} HTTP/1.1\r\nHost: {host}\r\nConnection: close");
-    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    let response = std::io::read_to_string(stream).unwrap();
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
-}
-
 #[test]
 fn page_kills_and_restarts_servers_without_linux() {
     let root = folder("chaos-not-linux");
@@ -294,20 +284,21 @@ fn page_kills_and_restarts_servers_without_linux() {
     let printed = log();
     let line = printed.lines().find(|line| line.ends_with("; partitions need Linux")).unwrap();
     let url = line.split(' ').nth(1).unwrap();
+    let call = |method, body: &str| call_page(url, method, body).parse::<Value>().unwrap();
     // On a busy machine, any sample may lack the local cluster.
     let mut local = Value::Null;
     wait_until("the page finds the servers", || {
-        local = call_page(url, "cluster", "null")["local"].take();
+        local = call("cluster", "null")["local"].take();
         (0..3).all(|at| local["servers"][at]["state"] == "running")
     });
     assert_eq!(local["has_proxies"], false);
     for (fault, state) in
         [("pause", "paused"), ("resume", "running"), ("kill", "down"), ("restart", "running")]
     {
-        let status = call_page(url, "fault", &format!("\"{fault} 2\""));
+        let status = call("fault", &format!("\"{fault} 2\""));
         assert_eq!(status["servers"][1]["state"], state, "{status}");
     }
-    let error = call_page(url, "fault", "\"isolate 2\"").to_string();
+    let error = call("fault", "\"isolate 2\"").to_string();
     assert!(error.contains("only on Linux"), "{error}");
     assert_succeeds(&cluster("kill 3").output().unwrap(), &["down"]);
     signal(&running.child, "INT");

@@ -313,7 +313,7 @@ async fn restore_metadata(missing_call: &'static str, revision: &str) {
     backup.wait_for_revision(server, 2);
     server.wait_for_text(", lag ", || backup.log());
     for series in ["revision 2\n", "restorable 1\n", "age_seconds 0."] {
-        let fetch = || crate::reference::fetch_metrics(&metrics).unwrap();
+        let fetch = || crate::fixtures::fetch_metrics(&metrics).unwrap();
         server.wait_for_text(&format!("\nkvraft_backup_{series}"), fetch);
     }
     drop(backup);

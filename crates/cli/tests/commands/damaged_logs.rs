@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use crate::{
+    fixtures::flip_bit,
     nodes::{Node, folder, found, nodes, stdout, text},
     shell::{code_blocks, run_script, substitute},
 };
@@ -12,20 +13,6 @@ const WRITE_COUNT: usize = 8;
 /// A value that `kvraft log` shortens by default.
 fn value(at: usize) -> String {
     format!("{}value-{at}", "v".repeat(40))
-}
-
-/// Flips one bit in the log entry of a write.
-fn damage(node: &Node, write: usize) {
-    let needle = value(write).into_bytes();
-    for file in fs::read_dir(node.data.join("journal")).unwrap() {
-        let path = file.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(needle.len()).position(|it| it == needle) {
-            bytes[at] ^= 4;
-            return fs::write(path, bytes).unwrap();
-        }
-    }
-    panic!("the log lacks write {write}");
 }
 
 /// Stops the third server after `third_count` writes, damages one write on each of the others, and
@@ -47,7 +34,9 @@ fn blocked_cluster(name: &str, third_count: usize, damaged: [usize; 2]) -> Vec<N
         }
     }
     nodes.iter_mut().for_each(|node| node.kill());
-    nodes.iter().zip(damaged).for_each(|(node, write)| damage(node, write));
+    for (node, write) in nodes.iter().zip(damaged) {
+        flip_bit(&node.data.join("journal"), &value(write));
+    }
     nodes.iter_mut().for_each(|node| node.start(&[]));
     let finding = "voters with a damaged log do not vote";
     let status =

@@ -1,20 +1,17 @@
 //! Commands do not follow an advertised address into another cluster, even one with equal ids.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::TcpStream,
-    process::Command,
-};
+use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use kvraft_launcher::Guard;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::nodes::{
-    KVRAFT, Node, assert_fails, block_on, cluster, combined, nodes, run, spawn, success,
+use crate::{
+    fixtures::{call_page, open_page},
+    nodes::{KVRAFT, Node, assert_fails, block_on, cluster, combined, nodes, run, spawn, success},
 };
 
 const REJECTION: &str = "belongs to another cluster";
+const SHORT_TIMEOUT: &str = "--command-timeout=1s";
 
 /// Starts members 1, 2, … of a cluster with the id 7, which advertise these client addresses.
 fn start(nodes: &mut [Node], advertised: &[String]) {
@@ -31,49 +28,28 @@ fn start(nodes: &mut [Node], advertised: &[String]) {
 
 /// The leader's id and term.
 fn leadership(node: &Node) -> (u64, u64) {
-    let list: Value =
-        serde_json::from_str(&node.wait(&["status", "-w", "json"], |_| true)).unwrap();
-    let field = |name| list[0]["Status"][name].as_u64().unwrap();
+    let status = node.status();
+    let field = |name| status[name].as_u64().unwrap();
     (field("leader"), field("raftTerm"))
-}
-
-/// Calls the API of the page at `url`, and returns the whole response.
-pub(crate) fn post(url: &str, method: &str, body: &str) -> String {
-    let (host, token) = url.trim_start_matches("http://").split_once('/').unwrap();
-    let mut stream = TcpStream::connect(host).unwrap();
-    let head = format!("Host: {host}\r\nConnection: close\r\nContent-Length: {}", body.len());
-    write!(stream, "POST /{token}api/{method} HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
-}
-
-/// Starts `kvraft ui`, and returns its URL.
-fn open_page(node: &Node, endpoints: &str) -> (Guard, String) {
-    let log = node.data.with_extension("ui");
-    let flags = ["ui", "--write", "--command-timeout", "1s", "--endpoints", endpoints];
-    let page = spawn(Command::new(KVRAFT).args(flags), &log);
-    let printed = node.wait_for_text("Ctrl-C", || std::fs::read_to_string(&log).unwrap());
-    let url = printed.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
-    (page, url.to_owned())
 }
 
 #[test]
 fn page_reports_an_endpoint_of_another_cluster() {
     let [ours, theirs] = ["page-ours", "page-theirs"].map(|name| cluster(name, 1).remove(0));
-    let (_page, url) = open_page(&ours, &format!("{},{}", ours.client, theirs.client));
-    ours.wait_for_text(REJECTION, || post(&url, "cluster", "{}"));
+    let endpoints = format!("{},{}", ours.client, theirs.client);
+    let (_page, url) = open_page(&ours, &[SHORT_TIMEOUT, "--endpoints", &endpoints]);
+    ours.wait_for_text(REJECTION, || call_page(&url, "cluster", "{}"));
 }
 
 #[test]
 fn page_does_not_recreate_an_object_without_its_namespace() {
     let node = cluster("page-recreate", 1).remove(0);
     node.put("/registry/namespaces/default", "{}");
-    let (_page, url) = open_page(&node, &node.client);
+    let (_page, url) = open_page(&node, &[SHORT_TIMEOUT, "--endpoints", &node.client]);
     let key = BASE64_STANDARD.encode("/registry/secrets/shop/login");
     let value = BASE64_STANDARD.encode(include_bytes!("../../../keyspace/testdata/secret.pb"));
     let draft = json!({"key": key, "value": value, "revision": 2, "mayBePermanent": false});
-    node.wait_for_text("skips this object", || post(&url, "recreate", &draft.to_string()));
+    node.wait_for_text("skips this object", || call_page(&url, "recreate", &draft.to_string()));
 }
 
 #[test]
@@ -91,10 +67,11 @@ fn addresses_of_a_cluster_with_equal_ids_are_not_used() {
     assert_fails(&follower.execute(&["move-leader"]), &[REJECTION]);
     assert_eq!(leadership(&theirs[0]), before);
 
-    let (_page, url) = open_page(follower, &follower.client);
-    follower.wait_for_text(REJECTION, || post(&url, "cluster", "{}"));
+    let (_page, url) = open_page(follower, &[SHORT_TIMEOUT, "--endpoints", &follower.client]);
+    follower.wait_for_text(REJECTION, || call_page(&url, "cluster", "{}"));
     follower.kill();
-    let response = post(&url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
+    let response =
+        call_page(&url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
     assert!(response.contains("error"), "{response}");
     assert_eq!(theirs[0].wait(&["get", "k"], |_| true), "");
 }

@@ -16,6 +16,7 @@ use time::{Duration, OffsetDateTime};
 use crate::{
     advice::next_command,
     evidence::wait_for,
+    fixtures::{fetch_metrics, raise_corrupt_alarm},
     nodes::{
         KVRAFT, Node, TEST_TIME_MAX, assert_fails, block_on, client_builder, combined, folder,
         found, nodes, run, spawn, stderr, stdout, success, text,
@@ -269,11 +270,7 @@ fn repaired_damage_and_the_corruption_alarm_are_reported() {
     segment.write_all_at(b"?", 500_000).unwrap();
     monitor.expect("WARNING damage: s1 has found and repaired damaged data");
 
-    let status: Value =
-        serde_json::from_str(&success(&nodes[1].execute(&["status", "-w", "json"]))).unwrap();
-    let id = &status[0]["Status"]["header"]["member_id"];
-    let body = format!(r#"{{"action":"ACTIVATE","alarm":"CORRUPT","memberID":"{id}"}}"#);
-    crate::interfaces::request(&nodes[0], &format!("POST /v3/maintenance/alarm {body}"));
+    raise_corrupt_alarm(&nodes[0], &nodes[1]);
     let finding = monitor.expect("CRITICAL damage: s1 has diverged");
     assert!(next_command(&finding).starts_with("kvraft member remove s1 "), "{finding}");
     nodes[0].wait(&["member", "remove", "s1"], |_| true);
@@ -379,7 +376,7 @@ fn full_prefix_is_reported_but_not_named_without_a_login() {
     monitor.expect("WARNING quota: The keys under prefix number 2 of the quota list take");
     let quotas = success(&monitor.run("quota list -w simple"));
     assert!(quotas.lines().nth(1).unwrap().starts_with("secret/"), "{quotas}");
-    let page = crate::reference::fetch_metrics(&nodes[0].client).unwrap();
+    let page = fetch_metrics(&nodes[0].client).unwrap();
     assert!(!page.contains("secret/") && !page.contains("other/"), "{page}");
 }
 

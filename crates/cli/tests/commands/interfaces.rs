@@ -6,12 +6,13 @@
 use std::{
     ffi::OsString,
     fs,
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{BufRead as _, BufReader},
     net::TcpStream,
     path::Path,
     process::{Command, Stdio},
 };
 
+use kvraft_http::Response;
 use kvraft_launcher::{Guard, Program};
 use serde_json::Value;
 
@@ -222,7 +223,7 @@ fn add_audit_fields(path: &str, value: &Value, facts: &mut Facts) {
 /// they are complete once the line of a later request appears.
 fn take_audit_lines(node: &Node, path: &Path) -> String {
     // In base64, the key is `read/end`.
-    request(node, r#"POST /v3/kv/range {"key":"cmVhZC9lbmQ="}"#);
+    node.request(r#"POST /v3/kv/range {"key":"cmVhZC9lbmQ="}"#);
     let text = node.wait_for_text("read/end\"}]}}\n", || fs::read_to_string(path).unwrap());
     fs::write(path, "").unwrap();
     text.lines().filter(|line| !line.contains("read/end")).collect()
@@ -246,7 +247,7 @@ fn released_audit_log_keeps_its_fields() {
         match probe.split(' ').next().unwrap() {
             "start" => {}
             "stop" => node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap(),
-            "POST" => drop(request(&node, &probe)),
+            "POST" => drop(node.request(&probe)),
             _ => {
                 let mut command = kvraft(&root, &format!("{probe} --command-timeout 60s"));
                 command.env("KVRAFT_ENDPOINTS", &node.client).output().unwrap();
@@ -280,21 +281,6 @@ fn released_json_of_chaos_keeps_its_keys() {
     assert_kept("json-chaos.txt", |probe, _| json_facts(&mut kvraft(&root, probe)));
 }
 
-/// Sends `METHOD PATH [BODY]`, and returns the status code and the body of the response.
-pub(crate) fn request(node: &Node, probe: &str) -> (String, String) {
-    let mut words = probe.splitn(3, ' ');
-    let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
-    let mut stream = TcpStream::connect(&node.client).unwrap();
-    stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
-    let text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(text.as_bytes()).unwrap();
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).unwrap();
-    let response = String::from_utf8_lossy(&response);
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().to_owned(), body.to_owned())
-}
-
 #[test]
 fn released_routes_respond() {
     let nodes = cluster("interfaces-routes", 1);
@@ -306,9 +292,9 @@ fn released_routes_respond() {
 }
 
 fn route_facts(node: &Node, probe: &str) -> Facts {
-    let (status, body) = request(node, probe);
-    let mut facts = if status == "200" { keys(&body) } else { Facts::new() };
-    facts.insert(format!("status {status}"));
+    let Response { status, body, .. } = node.request(probe);
+    let mut facts = if status == 200 { keys(&body) } else { Facts::new() };
+    facts.insert(format!("status {}", status.as_u16()));
     facts
 }
 
@@ -320,7 +306,7 @@ fn start_backup(source: &Node, name: &str, arguments: &str) -> (Node, Guard) {
     command.args(["--endpoints", &source.client, "--listen-metrics", &backup.client]);
     let running = crate::nodes::spawn(&mut command, &backup.log.path);
     backup.wait_for(|| TcpStream::connect(&backup.client).map_err(|error| error.to_string()));
-    backup.wait_for_text("\nkvraft_backup_restorable 1", || request(&backup, "GET /metrics").1);
+    backup.wait_for_text("\nkvraft_backup_restorable 1", || backup.request("GET /metrics").body);
     (backup, running)
 }
 
@@ -340,7 +326,7 @@ fn metric_fact(line: &str) -> Option<String> {
 #[cfg(target_os = "linux")]
 fn backup_metrics(source: &Node, arguments: &str, released: &Facts) -> Facts {
     let (backup, _running) = start_backup(source, "metrics", arguments);
-    let page = || request(&backup, "GET /metrics").1;
+    let page = || backup.request("GET /metrics").body;
     settled(released, || page().lines().filter_map(metric_fact).collect())
 }
 
@@ -357,7 +343,7 @@ fn released_metrics_keep_their_names_and_labels() {
             // The recent latencies need several writes.
             nodes.iter().for_each(|node| node.put("k", "v"));
             // Some metrics exist only on the leader.
-            let pages: Vec<_> = nodes.iter().map(|node| request(node, probe).1).collect();
+            let pages: Vec<_> = nodes.iter().map(|node| node.request(probe).body).collect();
             pages.iter().flat_map(|page| page.lines()).filter_map(metric_fact).collect()
         })
     });
@@ -391,7 +377,7 @@ fn add_accepted(path: &str, rule: &Value, schema: &Value, facts: &mut Facts) {
 
 #[test]
 fn released_chart_values_keep_their_defaults_and_types() {
-    let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/chart");
+    let chart = kvraft_harness::repository_path("packaging/chart");
     assert_kept("chart.txt", |file, _| {
         let text = fs::read_to_string(chart.join(file)).unwrap();
         let mut facts = Facts::new();

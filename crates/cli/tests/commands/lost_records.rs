@@ -1,25 +1,13 @@
 //! A single server with a damaged value that has no copy.
 
-use std::fs;
-
-use crate::nodes::{Node, assert_fails, assert_succeeds, found, nodes};
+use crate::{
+    fixtures::flip_bit,
+    nodes::{assert_fails, assert_succeeds, found, nodes},
+};
 
 const SHORT_LOG: [&str; 2] =
     ["--set=limits.journal-segment-size=128KiB", "--set=limits.retained-entries=2"];
 const ROOT: [&str; 2] = ["--user", "root:secret"];
-
-/// Flips one bit of a value in its record segment.
-fn damage(node: &Node, value: &str) {
-    for file in fs::read_dir(node.data.join("records")).unwrap() {
-        let path = file.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(value.len()).position(|it| it == value.as_bytes()) {
-            bytes[at] ^= 4;
-            return fs::write(path, bytes).unwrap();
-        }
-    }
-    panic!("no record segment has the value");
-}
 
 #[test]
 fn lost_value_fails_only_its_requests_and_is_hidden_from_anonymous_clients() {
@@ -37,7 +25,7 @@ fn lost_value_fails_only_its_requests_and_is_hidden_from_anonymous_clients() {
     assert_succeeds(&node.execute(&["user", "add", "root:secret"]), &[]);
     assert_succeeds(&node.execute(&["auth", "enable"]), &[]);
     node.kill();
-    damage(node, "precious");
+    flip_bit(&node.data.join("records"), "precious");
     node.start(&SHORT_LOG);
     node.wait_for_text("lost record", || node.log());
 

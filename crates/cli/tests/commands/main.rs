@@ -21,6 +21,7 @@ mod environment;
 #[path = "../support/evidence.rs"]
 mod evidence;
 mod findings;
+mod fixtures;
 mod follow;
 mod hints;
 mod interfaces;

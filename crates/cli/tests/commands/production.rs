@@ -5,9 +5,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
-};
+use kvraft_harness::Authority;
 
 use crate::{
     nodes::folder,
@@ -34,18 +32,9 @@ wait_for() {
 "#;
 
 fn write_certificates(directory: &Path) {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    fs::write(directory.join("ca.crt"), issuer.pem()).unwrap();
+    let authority = Authority::create(directory, "authority").unwrap();
     for name in ["a", "b", "c", "root", "web"] {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &issuer).unwrap();
-        fs::write(directory.join(format!("{name}.crt")), certificate.pem()).unwrap();
-        fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        authority.issue(name).unwrap();
     }
 }
 

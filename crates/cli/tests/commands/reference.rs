@@ -2,14 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Read as _, Write as _},
-    net::TcpStream,
     process::Command,
 };
 
 use expect_test::expect_file;
 
 use crate::{
+    fixtures::fetch_metrics,
     nodes::{KVRAFT, cluster, folder, found, nodes, success},
     shell::{repository_path, run_script},
 };
@@ -152,14 +151,6 @@ struct Metric {
     kind: String,
     /// `None` until a series has been seen.
     labels: Option<BTreeSet<String>>,
-}
-
-pub(crate) fn fetch_metrics(address: &str) -> std::io::Result<String> {
-    let mut connection = TcpStream::connect(address)?;
-    connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-    let mut response = String::new();
-    connection.read_to_string(&mut response)?;
-    Ok(response)
 }
 
 /// Adds the metrics and labels of one `/metrics` page.

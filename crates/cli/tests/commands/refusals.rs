@@ -13,7 +13,7 @@ use std::{
 use kvraft_base::Prng;
 
 use crate::{
-    backup::unpack,
+    fixtures::{ETCD_3_4, write_etcd_data},
     nodes::{KVRAFT, Node, TEST_TIME_MAX, cluster, folder, found, spawn},
 };
 
@@ -48,15 +48,7 @@ impl Site {
         }
         backup.stop("TERM", TEST_TIME_MAX).unwrap();
         site.succeed(&format!("kvraft backup saved.db {target}"));
-        let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata/etcd-3.4");
-        for (sample, name) in
-            [("db.gz", "snap/db"), ("store.snap.gz", "snap/9.snap"), ("log.wal.gz", "wal/0.wal")]
-        {
-            unpack(
-                &fs::read(samples.join(sample)).unwrap(),
-                &site.0.join("etcd/member").join(name),
-            );
-        }
+        write_etcd_data(ETCD_3_4, &site.0.join("etcd"));
         site
     }
 

@@ -23,8 +23,9 @@ use tokio::net::TcpSocket;
 
 use self::objects::serve_objects;
 use crate::{
+    fixtures::fetch_metrics,
     nodes::{KVRAFT, Node, TEST_TIME_MAX, first_members, nodes, run, spawn, stderr, success, text},
-    reference::fetch_metrics,
+    shell::repository_path,
 };
 
 /// An archive, and the results that its release returned.
@@ -63,176 +64,106 @@ struct Release {
     stored_peer_ports: [u16; 3],
 }
 
-const RELEASES: [Release; 7] = [
-    Release {
-        commit: "3c798cb8",
-        folder: "released-2",
-        newest: (109, "47b56a053112bf0c52c5b2bd0924d60c6eb681dcce10f80ec98c4ee32430c449"),
-        key_count: 32,
-        earlier: (70, "8ae751232c2cc47d1165a7244feb4dac9be7a1c068603fca35bbb9de52fc9c7c"),
-        oldest_revision: 30,
-        hash_kv: 4_089_305_214,
-        cluster_id: 5_016_244_598_139_353_948,
-        member_ids: [
-            1_539_128_472_313_231_952,
-            1_539_129_571_824_860_163,
-            1_539_130_671_336_488_374,
-        ],
-        leases: &[(0x1463_d57e_f1a9_edcb, "app/leased")],
-        users: &["app"],
-        quotas: &[],
-        has_segments_and_index: false,
-        is_adopted: false,
-        has_bucket: false,
-        is_bound: false,
-        audited_revision: None,
-        stored_peer_ports: [26_111, 26_121, 26_131],
-    },
-    Release {
-        commit: "9baac237",
-        folder: "9baac237",
-        newest: (357, "2b560764846085097f149f6c6da186b4838e9d303cbc460070daf7be6a1f364b"),
-        key_count: 42,
-        earlier: (355, "18fcc670ab8e14ef5f177f605b79a8e344efc0d9cef877701f5f2ae67e8ab7a3"),
-        oldest_revision: 311,
-        hash_kv: 2_062_874_243,
-        cluster_id: 8_960_976_011_438_160_732,
-        member_ids: [
-            3_214_049_401_448_922_550,
-            3_214_050_500_960_549_891,
-            3_214_051_600_472_177_232,
-        ],
-        leases: &[(0x602a_a86d_f1aa_f4e6, "app/leased"), (0x218b_f16b_4d47_8349, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: false,
-        has_bucket: false,
-        is_bound: false,
-        audited_revision: None,
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-    Release {
-        commit: "db1d8c0e",
-        folder: "db1d8c0e",
-        newest: (369, "fa92ffc076efbd5bcc25a7bfe53e3ec9ef3b42886cf925786cce69d91c3e1967"),
-        key_count: 54,
-        earlier: (367, "ff6e62a5f8d2ec5a5caa53351dc63d10dbde1259d0784e31e9824bf5447b2b4a"),
-        oldest_revision: 311,
-        hash_kv: 3_959_963_533,
-        cluster_id: 9_123_934_634_526_737_397,
-        member_ids: [
-            1_542_348_930_948_302_458,
-            7_167_318_510_191_711_407,
-            12_622_557_642_458_510_956,
-        ],
-        leases: &[(0x366c_a2c3_3d61_2d2f, "app/leased"), (0x1dd4_cef9_3166_45cd, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: true,
-        has_bucket: false,
-        is_bound: false,
-        audited_revision: None,
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-    Release {
-        commit: "526a2295",
-        folder: "526a2295",
-        newest: (370, "2d7bf3a4ab4329fec6a8e04db72f57e7512077acd49fb2447a113a4bd8f410d2"),
-        key_count: 55,
-        earlier: (368, "f3ff6ffd8e88781e9c5dd035a9f7ba277b7a13263cdbcce81eacdc8d314f1e51"),
-        oldest_revision: 311,
-        hash_kv: 879_852_181,
-        cluster_id: 9_123_934_634_526_737_397,
-        member_ids: [
-            1_542_348_930_948_302_458,
-            7_167_318_510_191_711_407,
-            12_622_557_642_458_510_956,
-        ],
-        leases: &[(0x366c_a2cd_4afb_7530, "app/leased"), (0x2cd1_0f45_cdb9_50bc, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: true,
-        has_bucket: true,
-        is_bound: false,
-        audited_revision: None,
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-    Release {
-        commit: "237fd985",
-        folder: "237fd985",
-        newest: (370, "11e3198beeb65841a8d67f877cb455a59bcf1b023728ad0dfc87ddde7929b5cc"),
-        key_count: 55,
-        earlier: (368, "26a2b81dff86f590c7532a6a4deaa1558b8eeb3af672860846b92e5f17c2c48a"),
-        oldest_revision: 311,
-        hash_kv: 571_414_794,
-        cluster_id: 9_123_934_634_526_737_397,
-        member_ids: [
-            1_542_348_930_948_302_458,
-            7_167_318_510_191_711_407,
-            12_622_557_642_458_510_956,
-        ],
-        leases: &[(0x366c_a2d2_a1ea_5e2d, "app/leased"), (0x2c90_1d28_8bea_4e6e, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: true,
-        has_bucket: true,
-        is_bound: false,
-        audited_revision: None,
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-    Release {
-        commit: "1eba3144",
-        folder: "1eba3144",
-        newest: (370, "77be766811848517f5cb18051ad0c18bfd0ab425c67bcbf6c93683bebec7b1b6"),
-        key_count: 55,
-        earlier: (368, "43116ceb6b60b38c08209590016b57fc0a9b4f23e931ea306ade106589af6e95"),
-        oldest_revision: 311,
-        hash_kv: 656_319_660,
-        cluster_id: 9_123_934_634_526_737_397,
-        member_ids: [
-            1_542_348_930_948_302_458,
-            7_167_318_510_191_711_407,
-            12_622_557_642_458_510_956,
-        ],
-        leases: &[(0x366c_a2d9_cd6b_d630, "app/leased"), (0x74be_9e7e_3aa7_55d1, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: true,
-        has_bucket: true,
-        is_bound: true,
-        audited_revision: Some(369),
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-    Release {
-        commit: "24b5b6a5",
-        folder: "24b5b6a5",
-        newest: (370, "1d830f84d8a3aa5836feae55630db35fb83bdcf66df272b6698142aded914a22"),
-        key_count: 55,
-        earlier: (368, "28bc56c44574ce6a36c292ee62f3d5eccb0686f0e651a5b08f7dd09cf6527ed7"),
-        oldest_revision: 311,
-        hash_kv: 959_257_457,
-        cluster_id: 9_123_934_634_526_737_397,
-        member_ids: [
-            1_542_348_930_948_302_458,
-            7_167_318_510_191_711_407,
-            12_622_557_642_458_510_956,
-        ],
-        leases: &[(0x366c_a2e6_179d_9f2e, "app/leased"), (0x652f_3a18_2023_7224, "app/late")],
-        users: &["app", "late"],
-        quotas: &[("app/", 1 << 20, 70_895)],
-        has_segments_and_index: true,
-        is_adopted: true,
-        has_bucket: true,
-        is_bound: true,
-        audited_revision: Some(369),
-        stored_peer_ports: [26_311, 26_321, 26_331],
-    },
-];
+/// Each release lists the results that differ from those of the previous one.
+const RELEASES: [Release; 7] =
+    [AT_3C798CB8, AT_9BAAC237, AT_DB1D8C0E, AT_526A2295, AT_237FD985, AT_1EBA3144, AT_24B5B6A5];
+
+const AT_3C798CB8: Release = Release {
+    commit: "3c798cb8",
+    folder: "released-2",
+    newest: (109, "47b56a053112bf0c52c5b2bd0924d60c6eb681dcce10f80ec98c4ee32430c449"),
+    key_count: 32,
+    earlier: (70, "8ae751232c2cc47d1165a7244feb4dac9be7a1c068603fca35bbb9de52fc9c7c"),
+    oldest_revision: 30,
+    hash_kv: 4_089_305_214,
+    cluster_id: 5_016_244_598_139_353_948,
+    member_ids: [1_539_128_472_313_231_952, 1_539_129_571_824_860_163, 1_539_130_671_336_488_374],
+    leases: &[(0x1463_d57e_f1a9_edcb, "app/leased")],
+    users: &["app"],
+    quotas: &[],
+    has_segments_and_index: false,
+    is_adopted: false,
+    has_bucket: false,
+    is_bound: false,
+    audited_revision: None,
+    stored_peer_ports: [26_111, 26_121, 26_131],
+};
+
+const AT_9BAAC237: Release = Release {
+    commit: "9baac237",
+    folder: "9baac237",
+    newest: (357, "2b560764846085097f149f6c6da186b4838e9d303cbc460070daf7be6a1f364b"),
+    key_count: 42,
+    earlier: (355, "18fcc670ab8e14ef5f177f605b79a8e344efc0d9cef877701f5f2ae67e8ab7a3"),
+    oldest_revision: 311,
+    hash_kv: 2_062_874_243,
+    cluster_id: 8_960_976_011_438_160_732,
+    member_ids: [3_214_049_401_448_922_550, 3_214_050_500_960_549_891, 3_214_051_600_472_177_232],
+    leases: &[(0x602a_a86d_f1aa_f4e6, "app/leased"), (0x218b_f16b_4d47_8349, "app/late")],
+    users: &["app", "late"],
+    quotas: &[("app/", 1 << 20, 70_895)],
+    has_segments_and_index: true,
+    stored_peer_ports: [26_311, 26_321, 26_331],
+    ..AT_3C798CB8
+};
+
+const AT_DB1D8C0E: Release = Release {
+    commit: "db1d8c0e",
+    folder: "db1d8c0e",
+    newest: (369, "fa92ffc076efbd5bcc25a7bfe53e3ec9ef3b42886cf925786cce69d91c3e1967"),
+    key_count: 54,
+    earlier: (367, "ff6e62a5f8d2ec5a5caa53351dc63d10dbde1259d0784e31e9824bf5447b2b4a"),
+    hash_kv: 3_959_963_533,
+    cluster_id: 9_123_934_634_526_737_397,
+    member_ids: [1_542_348_930_948_302_458, 7_167_318_510_191_711_407, 12_622_557_642_458_510_956],
+    leases: &[(0x366c_a2c3_3d61_2d2f, "app/leased"), (0x1dd4_cef9_3166_45cd, "app/late")],
+    is_adopted: true,
+    ..AT_9BAAC237
+};
+
+const AT_526A2295: Release = Release {
+    commit: "526a2295",
+    folder: "526a2295",
+    newest: (370, "2d7bf3a4ab4329fec6a8e04db72f57e7512077acd49fb2447a113a4bd8f410d2"),
+    key_count: 55,
+    earlier: (368, "f3ff6ffd8e88781e9c5dd035a9f7ba277b7a13263cdbcce81eacdc8d314f1e51"),
+    hash_kv: 879_852_181,
+    leases: &[(0x366c_a2cd_4afb_7530, "app/leased"), (0x2cd1_0f45_cdb9_50bc, "app/late")],
+    has_bucket: true,
+    ..AT_DB1D8C0E
+};
+
+const AT_237FD985: Release = Release {
+    commit: "237fd985",
+    folder: "237fd985",
+    newest: (370, "11e3198beeb65841a8d67f877cb455a59bcf1b023728ad0dfc87ddde7929b5cc"),
+    earlier: (368, "26a2b81dff86f590c7532a6a4deaa1558b8eeb3af672860846b92e5f17c2c48a"),
+    hash_kv: 571_414_794,
+    leases: &[(0x366c_a2d2_a1ea_5e2d, "app/leased"), (0x2c90_1d28_8bea_4e6e, "app/late")],
+    ..AT_526A2295
+};
+
+const AT_1EBA3144: Release = Release {
+    commit: "1eba3144",
+    folder: "1eba3144",
+    newest: (370, "77be766811848517f5cb18051ad0c18bfd0ab425c67bcbf6c93683bebec7b1b6"),
+    earlier: (368, "43116ceb6b60b38c08209590016b57fc0a9b4f23e931ea306ade106589af6e95"),
+    hash_kv: 656_319_660,
+    leases: &[(0x366c_a2d9_cd6b_d630, "app/leased"), (0x74be_9e7e_3aa7_55d1, "app/late")],
+    is_bound: true,
+    audited_revision: Some(369),
+    ..AT_237FD985
+};
+
+const AT_24B5B6A5: Release = Release {
+    commit: "24b5b6a5",
+    folder: "24b5b6a5",
+    newest: (370, "1d830f84d8a3aa5836feae55630db35fb83bdcf66df272b6698142aded914a22"),
+    earlier: (368, "28bc56c44574ce6a36c292ee62f3d5eccb0686f0e651a5b08f7dd09cf6527ed7"),
+    hash_kv: 959_257_457,
+    leases: &[(0x366c_a2e6_179d_9f2e, "app/leased"), (0x652f_3a18_2023_7224, "app/late")],
+    ..AT_1EBA3144
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directories_keep_their_ids_and_contents() {
@@ -368,10 +299,9 @@ fn audit_logs_are_searched_and_continued() {
 
 /// Unpacks the archive beside the node's data directory.
 fn unpack(release: &Release, node: &Node) -> PathBuf {
-    let archives = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released");
-    let path = format!("{archives}/{}.tar.gz", release.commit);
+    let path = repository_path(&format!("testdata/released/{}.tar.gz", release.commit));
     let folder = node.data.parent().unwrap();
-    success(&Command::new("tar").args(["-xzf", &path, "-C", text(folder)]).output().unwrap());
+    success(&Command::new("tar").args(["-xzf", text(&path), "-C", text(folder)]).output().unwrap());
     folder.join(release.folder)
 }
 

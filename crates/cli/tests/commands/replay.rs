@@ -12,7 +12,6 @@ use kvraft_replica::{
     MachineIn, NodeIn,
     flight::{Segment, Step},
 };
-use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Node, assert_succeeds, found, nodes, run, stderr, success, text};
 
@@ -26,9 +25,7 @@ const SECRET: &str = "nobody-else-may-read-this";
 const KEY: &str = "not-everybody-may-read-this";
 
 fn files(folder: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
-    files.sort();
-    files
+    kvraft_harness::files_below(folder).unwrap()
 }
 
 /// Returns every step in the server's flight recording so far.
@@ -62,9 +59,7 @@ fn wait_applied(node: &Node, index: u64) {
 
 /// The last entry that the server has applied.
 fn applied(node: &Node) -> u64 {
-    let printed = node.wait(&["status", "-w", "json"], |_| true);
-    let status: Value = serde_json::from_str(&printed).unwrap();
-    status[0]["Status"]["raftAppliedIndex"].as_u64().unwrap()
+    node.status()["raftAppliedIndex"].as_u64().unwrap()
 }
 
 /// Overwrites a key with `--prev-kv`, which reads the old value from the on-disk table. Then runs a

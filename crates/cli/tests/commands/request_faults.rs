@@ -1,17 +1,11 @@
 //! Tests the faults that `kvraft chaos` injects into requests, and the client mistakes that it
 //! reports. Each test sends the requests itself, in the role of the program under test.
 
-use std::{
-    fs,
-    io::{BufRead as _, BufReader, Write as _},
-    net::TcpStream,
-    path::PathBuf,
-    process::Command,
-    time::Duration,
-};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error, proto::etcdserverpb::RangeRequest};
+use kvraft_http::{Request, Response};
 use kvraft_launcher::Guard;
 use kvraft_wait::retry;
 use serde_json::Value;
@@ -48,21 +42,13 @@ impl Chaos {
         client_builder(&self.endpoints[index]).build().unwrap()
     }
 
-    /// Sends a request to the JSON gateway.
-    fn post(&self, path: &str, body: &str) -> BufReader<TcpStream> {
-        self.post_with_headers(path, "", body)
+    /// Prepares a request to the JSON gateway.
+    fn post(&self, path: &str, body: &str) -> Request {
+        Request::new(&self.endpoints[0], &format!("POST /v3/{path}"), body)
     }
 
-    fn post_with_headers(&self, path: &str, headers: &str, body: &str) -> BufReader<TcpStream> {
-        let mut stream = TcpStream::connect(&self.endpoints[0]).unwrap();
-        stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
-        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close");
-        write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-        BufReader::new(stream)
-    }
-
-    fn call(&self, path: &str, body: &str) -> String {
-        std::io::read_to_string(self.post(path, body)).unwrap()
+    fn call(&self, path: &str, body: &str) -> Response {
+        self.post(path, body).send_blocking().unwrap()
     }
 
     fn report(self) -> Value {
@@ -137,9 +123,9 @@ fn delayed_write_back_overwrites_a_later_put_and_is_reported() {
 #[test]
 fn cut_off_ends_a_json_watch_that_requires_a_leader() {
     let chaos = Chaos::start("request-faults-cut-off", "on watch 1 cut-off 600s");
-    let header = "Grpc-Metadata-hasleader: true\r\n";
-    let watch = chaos.post_with_headers("watch", header, r#"{"create_request":{"key":"Yg=="}}"#);
-    assert!(watch.lines().any(|line| line.unwrap().contains("no leader")));
+    let watch = chaos.post("watch", r#"{"create_request":{"key":"Yg=="}}"#);
+    let watch = watch.header("grpc-metadata-hasleader", "true").until("no leader");
+    assert!(watch.send_blocking().unwrap().body.contains("no leader"));
     let report = chaos.report();
     assert_eq!(report["coverage"][7]["is_judged"], true, "{report}");
 }
@@ -150,7 +136,7 @@ fn campaign_fault_expires_the_waiter_and_spares_the_holder() {
     let chaos = Chaos::start("request-faults-campaign", plan);
     let await_contenders = |count: usize| {
         let list = || {
-            let listed = chaos.call("kv/range", r#"{"key":"YQ==","range_end":"Yg=="}"#);
+            let listed = chaos.call("kv/range", r#"{"key":"YQ==","range_end":"Yg=="}"#).body;
             if listed.matches("lease").count() == count { Ok(listed) } else { Err(listed) }
         };
         retry(TEST_TIME_MAX, list).unwrap()
@@ -160,9 +146,10 @@ fn campaign_fault_expires_the_waiter_and_spares_the_holder() {
     let _holder = spawn(&mut holder, &chaos.root.join("holder"));
     await_contenders(1);
     chaos.call("lease/grant", r#"{"ID":7,"TTL":3600}"#);
-    let _waiter = chaos.post("lock/lock", r#"{"name":"YQ==","lease":7}"#);
+    let waiter = chaos.post("lock/lock", r#"{"name":"YQ==","lease":7}"#);
+    std::thread::spawn(move || waiter.send_blocking());
     let expired = || {
-        let lease = chaos.call("lease/timetolive", r#"{"ID":7}"#);
+        let lease = chaos.call("lease/timetolive", r#"{"ID":7}"#).body;
         if lease.contains(r#""TTL":"-1""#) { Ok(()) } else { Err(lease) }
     };
     retry(TEST_TIME_MAX, expired).unwrap();
@@ -177,12 +164,16 @@ fn json_client_that_resumes_without_a_revision_is_reported() {
                 on watch 3 break 600ms";
     let chaos = Chaos::start("request-faults-json", plan);
     let lost = chaos.call("kv/put", r#"{"key":"YQ=="}"#);
-    assert!(lost.starts_with("HTTP/1.1 503") && lost.contains("request timed out"), "{lost}");
+    assert!(lost.status == 503 && lost.body.contains("request timed out"), "{lost}");
     let watch =
         |fields: &str| chaos.post("watch", &format!(r#"{{"create_request":{{{fields}}}}}"#));
-    let until_broken = |fields| watch(fields).lines().map_while(Result::ok).count();
+    let until_broken = |fields| {
+        let ended = watch(fields).send_blocking();
+        assert!(!matches!(ended, Err(kvraft_http::Error::Io(_))), "{ended:?}");
+    };
     until_broken(r#""key":"YQ==","start_revision":3"#);
-    assert!(watch(r#""key":"YQ==""#).lines().any(|line| line.unwrap().contains("created")));
+    let resumed = watch(r#""key":"YQ==""#).until("created").send_blocking().unwrap();
+    assert!(resumed.body.contains("created"), "{resumed}");
     // Wait on another watch to let time pass. `kvraft chaos` reports a missed change only after the
     // program has had time to catch up with a range read.
     until_broken(r#""key":"Yg==""#);

@@ -2,8 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
-
+use kvraft_harness::Authority;
 use kvraft_launcher::Guard;
 
 use crate::nodes::{
@@ -16,7 +15,7 @@ fn start(arguments: &[&str], directory: &Path) -> Guard {
     spawn(Command::new(KVRAFT).args(arguments).current_dir(directory), &log)
 }
 
-/// The files of a CA and of a certificate that it issued for 127.0.0.1.
+/// The files of a CA, and of its certificate with the name `me`.
 pub(crate) struct Files {
     ca: String,
     cert: String,
@@ -25,20 +24,10 @@ pub(crate) struct Files {
 
 impl Files {
     pub(crate) fn write(directory: &Path) -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        let cert = params.signed_by(&key, &issuer).unwrap();
-        let write = |name: &str, content: String| {
-            fs::write(directory.join(name), content).unwrap();
-            text(&directory.join(name)).to_owned()
-        };
-        let ca = write("ca.crt", issuer.pem());
-        let cert = write("me.crt", cert.pem());
-        Self { ca, cert, key: write("me.key", key.serialize_pem()) }
+        let files = Authority::create(directory, "authority").unwrap().issue("me").unwrap();
+        let [ca, cert, key] =
+            [files.authority, files.certificate, files.key].map(|path| text(&path).to_owned());
+        Self { ca, cert, key }
     }
 
     pub(crate) fn server_flags(&self) -> [&str; 6] {

@@ -2,13 +2,13 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
-    net::TcpStream,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
+use kvraft_harness::repository_path;
+use kvraft_http::Request;
 use kvraft_launcher::{Guard, Log};
 pub(crate) use kvraft_ports::free_ports;
 use kvraft_wait::TEST_TIME_MAX;
@@ -24,8 +24,7 @@ pub(crate) fn folder(name: &str) -> PathBuf {
 
 /// Reads a file relative to the workspace root.
 pub(crate) fn read(path: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    fs::read_to_string(root.join(path)).unwrap()
+    fs::read_to_string(repository_path(path)).unwrap()
 }
 
 /// The command line and complete environment of a process.
@@ -134,16 +133,7 @@ pub(crate) fn kvraft(arguments: &[&str]) -> Result<String, String> {
 
 /// Sends a plain HTTP GET and returns the body if the status is 200.
 pub(crate) fn get(address: &str, path: &str) -> Result<String, String> {
-    let execute = || {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(TEST_TIME_MAX))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).map(|_| response)
-    };
-    let response = execute().map_err(|error: std::io::Error| error.to_string())?;
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.starts_with("HTTP/1.1 200 ") => Ok(body.to_owned()),
-        _ => Err(response),
-    }
+    let request = Request::new(address, &format!("GET {path}"), "");
+    let response = request.send_blocking().map_err(|error| error.to_string())?;
+    if response.status == 200 { Ok(response.body) } else { Err(response.to_string()) }
 }

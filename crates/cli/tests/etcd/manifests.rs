@@ -1,8 +1,8 @@
 //! A static pod of kubeadm, and the systemd unit of Debian's etcd.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use kvraft_harness::Authority;
 
 use crate::{
     launch::{Launch, folder, free_ports, get, kvraft},
@@ -33,19 +33,9 @@ const KUBEADM: &str = "etcd
 
 /// Creates a CA and issues certificates for `names`.
 pub(crate) fn certify(folder: &Path, names: &[&str]) {
-    fs::create_dir_all(folder).unwrap();
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "etcd-ca");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    fs::write(folder.join("ca.crt"), ca.pem()).unwrap();
+    let authority = Authority::create(folder, "etcd-ca").unwrap();
     for name in names {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, *name);
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &ca).unwrap();
-        fs::write(folder.join(format!("{name}.crt")), certificate.pem()).unwrap();
-        fs::write(folder.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        authority.issue(name).unwrap();
     }
 }
 

@@ -2,14 +2,16 @@
 
 use std::{
     io::Write as _,
-    ops::{Deref, DerefMut},
     path::Path,
     process::{Child, Command, Output, Stdio},
 };
 
 use kvraft_client::{Builder, Client};
+use kvraft_harness::deref_to_field;
+use kvraft_http::{Request, Response};
 use kvraft_launcher::{Guard, Log, Member, Program};
 pub(crate) use kvraft_wait::TEST_TIME_MAX;
+use serde_json::Value;
 
 pub(crate) use crate::evidence::folder;
 
@@ -25,26 +27,16 @@ pub(crate) fn signal(process: &Child, name: &str) {
     kvraft_launcher::signal(process.id(), name).unwrap();
 }
 
-/// A server, with helpers that run commands against it.
-pub(crate) struct Node(Member);
-
-impl Deref for Node {
-    type Target = Member;
-
-    fn deref(&self) -> &Member {
-        &self.0
-    }
+/// A member of the launcher, with helpers that run commands against it.
+pub(crate) struct Node {
+    member: Member,
 }
 
-impl DerefMut for Node {
-    fn deref_mut(&mut self) -> &mut Member {
-        &mut self.0
-    }
-}
+deref_to_field!(Node, member: Member);
 
 impl Node {
     pub(crate) fn start(&mut self, more: &[&str]) {
-        self.0.start(more).unwrap();
+        self.member.start(more).unwrap();
     }
 
     pub(crate) fn signal(&self, name: &str) {
@@ -79,6 +71,19 @@ impl Node {
 
     pub(crate) fn put(&self, key: &str, value: &str) {
         self.wait(&["put", key, value], |output| output == "OK\n");
+    }
+
+    /// Waits until this server reports its status, and returns it with etcdctl's JSON keys.
+    pub(crate) fn status(&self) -> Value {
+        let printed = self.wait(&["status", "-w", "json"], |_| true);
+        serde_json::from_str::<Value>(&printed).unwrap()[0]["Status"].take()
+    }
+
+    /// Sends `METHOD PATH [BODY]` to the client port.
+    pub(crate) fn request(&self, text: &str) -> Response {
+        let end = text.match_indices(' ').nth(1).map_or(text.len(), |(at, _)| at);
+        let (line, body) = text.split_at(end);
+        Request::new(&self.client, line, body.trim_start()).send_blocking().unwrap()
     }
 
     pub(crate) fn log(&self) -> String {
@@ -165,12 +170,12 @@ pub(crate) fn nodes(name: &str, count: usize) -> Vec<Node> {
     let first = kvraft_ports::free_ports(u16::try_from(2 * count).unwrap()).unwrap();
     let program = Program::Kvraft(KVRAFT.into());
     let members = kvraft_launcher::members(&program, &folder(name), names, first).unwrap();
-    members.into_iter().map(Node).collect()
+    members.into_iter().map(|member| Node { member }).collect()
 }
 
 /// Returns the `--initial-cluster` value for these nodes.
 pub(crate) fn first_members(nodes: &[Node]) -> String {
-    nodes[0].program.initial_cluster(nodes.iter().map(Deref::deref))
+    nodes[0].program.initial_cluster(nodes.iter().map(|node| &node.member))
 }
 
 /// Starts the nodes as a new cluster.

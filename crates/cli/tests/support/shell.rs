@@ -3,10 +3,11 @@
 use std::{
     fs,
     os::unix::process::CommandExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
 };
 
+pub(crate) use kvraft_harness::repository_path;
 use kvraft_wait::{TEST_TIME_MAX, retry};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -25,11 +26,6 @@ END
 chmod +x bin/kvraft
 PATH=$PWD/bin:$PATH
 "#;
-
-/// Returns the path of a file in the repository.
-pub(crate) fn repository_path(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join(path)
-}
 
 /// Returns the code blocks of a document that are in `language`, without their list indentation.
 pub(crate) fn code_blocks(document: &str, language: &str) -> Vec<String> {

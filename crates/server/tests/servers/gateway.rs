@@ -43,9 +43,13 @@ async fn fetch(server: &Server, method_path: &str, body: &str) -> (u16, String) 
 }
 
 async fn fetch_at(address: SocketAddr, method_path: &str, body: &str) -> (u16, String) {
-    let response = read_all(send_http(address, method_path, body).await).await;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+    let response = request(address, method_path, body).send().await.unwrap();
+    (response.status.as_u16(), response.body)
+}
+
+/// Prepares a request for the host `x`, which some tests allow.
+fn request(address: SocketAddr, method_path: &str, body: &str) -> kvraft_http::Request {
+    kvraft_http::Request::new(address, method_path, body).header("host", "x")
 }
 
 /// Posts JSON and returns the status and the body without its `header` field.
@@ -183,10 +187,8 @@ async fn streams_end_at_the_client_timeout() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
         let body = r#"{"create_request":{"key":"YQ=="}}"#;
-        // `send` appends the HTTP version to this text, so end it with a dummy header, `X-Rest`,
-        // which takes the version as its value.
-        let method_path = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
-        let received = read_all(send(&server, &method_path, body).await).await;
+        let request = request(server.local_addr(), &format!("POST {path}"), body);
+        let received = request.header("grpc-timeout", "1S").send().await.unwrap().body;
         assert!(received.contains(r#""message":"context deadline exceeded""#), "{received}");
     }
     server.stop().await;
@@ -219,9 +221,10 @@ async fn probes_and_metrics_are_served() {
         assert!(actual == status && body.contains(expected), "{method_path}: {actual} {body}");
     }
     // A client whose endpoint URL ends with a slash sends a double slash, and is redirected.
-    let response = read_all(send(&server, "POST //v3/kv/range?a=//b", "").await).await;
-    assert!(response.starts_with("HTTP/1.1 307 "), "{response}");
-    assert!(response.contains("\r\nlocation: /v3/kv/range?a=//b\r\n"), "{response}");
+    let response =
+        request(server.local_addr(), "POST //v3/kv/range?a=//b", "").send().await.unwrap();
+    assert_eq!(response.status, 307);
+    assert_eq!(response.headers["location"], "/v3/kv/range?a=//b");
 
     assert!(ends_with_headers(server.local_addr(), "HEAD", "/health").await);
     assert!(!ends_with_headers(server.local_addr(), "GET", "/health").await);
@@ -351,22 +354,9 @@ async fn extra_ports_serve_only_their_routes() {
         assert_eq!(fetch_at(clients, path, "").await.0, of_clients, "{path}");
         assert_eq!(fetch_at(metrics, path, "").await.0, of_metrics, "{path}");
     }
-    let mut page = TcpStream::connect(clients).await.unwrap();
-    page.write_all(b"GET /version HTTP/1.1\r\nHost: evil\r\n\r\n").await.unwrap();
-    let mut response = [0; 12];
-    page.read_exact(&mut response).await.unwrap();
-    assert_eq!(&response, b"HTTP/1.1 421");
+    let foreign = request(clients, "GET /version", "").header("host", "evil");
+    assert_eq!(foreign.send().await.unwrap().status, 421);
     server.stop().await;
-}
-
-/// Sends a request with further header lines, and returns the whole response.
-async fn fetch_with(address: SocketAddr, line: &str, headers: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let size = body.len();
-    let request =
-        format!("{line} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {size}\r\n\r\n{body}");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    read_all(stream).await
 }
 
 #[apply(bounded_test)]
@@ -378,7 +368,6 @@ async fn web_pages_need_a_listed_origin_and_never_reach_the_peer_port() {
     })
     .await;
     let clients = config.listen_client;
-    let from = |origin: &str| format!("Origin: {origin}\r\nConnection: close\r\n");
     let key = json!({ "key": "aw==" });
     for origin in ["http://page.example", "http://x", "null", "http://app.example"] {
         let stored = call(&server, "/v3/kv/range", &key).await;
@@ -389,18 +378,19 @@ async fn web_pages_need_a_listed_origin_and_never_reach_the_peer_port() {
             (clients, "POST /v3/kv/put", &key.to_string()),
             (metrics, "GET /version", ""),
         ] {
-            let response = fetch_with(address, line, &from(origin), body).await;
-            let status = if is_listed { "HTTP/1.1 200" } else { "HTTP/1.1 403" };
-            assert!(response.starts_with(status), "{origin} {line}: {response}");
-            let header = format!("access-control-allow-origin: {origin}\r\n");
-            assert_eq!(response.contains(&header), is_listed, "{response}");
+            let response =
+                request(address, line, body).header("origin", origin).send().await.unwrap();
+            assert_eq!(response.status, if is_listed { 200 } else { 403 }, "{origin} {line}");
+            let allowed = response.headers.get("access-control-allow-origin");
+            assert_eq!(allowed.is_some_and(|it| it == origin), is_listed, "{response:?}");
         }
-        let upgrade = format!(
-            "Origin: {origin}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
-             Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
-        );
-        let response = fetch_with(config.listen_peer, "GET /kvraft/peer", &upgrade, "").await;
-        assert!(response.starts_with("HTTP/1.1 403"), "{origin}: {response}");
+        let upgrade = request(config.listen_peer, "GET /kvraft/peer", "")
+            .header("origin", origin)
+            .header("connection", "Upgrade")
+            .header("upgrade", "websocket")
+            .header("sec-websocket-version", "13")
+            .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
+        assert_eq!(upgrade.send().await.unwrap().status, 403, "{origin}");
     }
 
     // A gRPC-Web proxy passes the page's origin on.

@@ -166,7 +166,7 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
     request
 }
 
-/// Sends an HTTP/1.1 request. `line` is the method and the path.
+/// Writes an HTTP/1.1 request, for a test of the framing. `line` is the method and the path.
 async fn send_http(address: SocketAddr, line: &str, body: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let head = format!("{line} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
@@ -181,7 +181,7 @@ async fn read_all(mut stream: TcpStream) -> String {
     text
 }
 
-/// Returns the whole response, including its status line and headers.
+/// Returns the status line and the body.
 async fn http_get(address: SocketAddr, path: &str) -> String {
-    read_all(send_http(address, &format!("GET {path}"), "").await).await
+    kvraft_http::Request::new(address, &format!("GET {path}"), "").send().await.unwrap().to_string()
 }

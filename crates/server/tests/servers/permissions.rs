@@ -18,11 +18,7 @@ use kvraft_server::{AuthToken, JwtSettings, Server, ServerConfig};
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpStream,
-    sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
-};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
@@ -49,31 +45,20 @@ async fn start_with(count: u64, set: impl Fn(&mut ServerConfig, &Path)) -> (Vec<
 
 /// Calls a method through the gateway. For a stream, reads only the first response.
 async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
-    let mut stream = TcpStream::connect(server.local_addr()).await.unwrap();
-    let body = body.to_string();
-    let size = body.len();
-    let token =
-        if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-    let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{token}");
-    let request = format!("{head}Content-Length: {size}\r\n\r\n{body}");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = BufReader::new(stream);
-    let mut line = String::new();
-    while line != "\r\n" {
-        line.clear();
-        if response.read_line(&mut line).await.unwrap() == 0 {
-            return json!({ "code": 14, "message": "a stalled server closed the connection" });
-        }
+    let line = format!("POST /v3/{path}");
+    let mut request = kvraft_http::Request::new(server.local_addr(), &line, &body.to_string());
+    if !token.is_empty() {
+        request = request.header("authorization", token);
     }
-    let mut text = String::new();
     if ["watch", "lease/keepalive", "maintenance/snapshot", "election/observe"].contains(&path) {
-        // A chunk: its size, and one line.
-        response.read_line(&mut line).await.unwrap();
-        response.read_line(&mut text).await.unwrap();
-    } else {
-        response.read_to_string(&mut text).await.unwrap();
+        request = request.until("\n");
     }
-    serde_json::from_str(&text).unwrap()
+    match request.send().await {
+        Err(kvraft_http::Error::NoResponse(_)) => {
+            json!({ "code": 14, "message": "a stalled server closed the connection" })
+        }
+        response => response.unwrap().body.lines().next().unwrap().parse().unwrap(),
+    }
 }
 
 /// Calls a method over gRPC. Returns the error or cancel reason in the gateway's format, or else an

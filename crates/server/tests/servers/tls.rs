@@ -9,6 +9,7 @@ use std::{
 
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
+use kvraft_http::Request;
 use kvraft_net::tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use kvraft_proto::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, cluster_client::ClusterClient,
@@ -17,8 +18,8 @@ use kvraft_server::{
     JoinInfo, Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer,
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    CertificateParams, CertificateRevocationListParams, DnType, KeyIdMethod, RevokedCertParams,
+    SerialNumber, date_time_ymd,
 };
 use tempfile::TempDir;
 use tokio::{
@@ -34,23 +35,12 @@ use super::{
 /// Timeout for a client that is expected to be rejected.
 const REFUSAL_TIME: Duration = Duration::from_secs(2);
 
-/// A CA and the directory for its certificates.
-struct Authority {
-    issuer: CertifiedIssuer<'static, KeyPair>,
-    directory: PathBuf,
-}
+/// A CA that issues certificates as a server's or a client's settings.
+struct Authority(kvraft_harness::Authority);
 
 impl Authority {
     fn new(directory: &Path, name: &str) -> Self {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let directory = directory.join(name);
-        fs::create_dir_all(&directory).unwrap();
-        fs::write(directory.join("ca.crt"), issuer.pem()).unwrap();
-        Self { issuer, directory }
+        Self(kvraft_harness::Authority::create(&directory.join(name), name).unwrap())
     }
 
     /// Issues a certificate for 127.0.0.1 and returns the settings that use it.
@@ -68,16 +58,11 @@ impl Authority {
         }
         params.serial_number = Some(SerialNumber::from(serial));
         params.not_after = date_time_ymd(last_year, 1, 1);
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let path = |end: &str| Some(self.directory.join(format!("{name}.{end}")));
-        fs::write(path("crt").unwrap(), certificate.pem()).unwrap();
-        fs::write(path("key").unwrap(), key.serialize_pem()).unwrap();
-        let trusted_ca_file = Some(self.directory.join("ca.crt"));
+        let files = self.0.sign(name, &params).unwrap();
         TlsSettings {
-            cert_file: path("crt"),
-            key_file: path("key"),
-            trusted_ca_file,
+            cert_file: Some(files.certificate),
+            key_file: Some(files.key),
+            trusted_ca_file: Some(files.authority),
             ..TlsSettings::default()
         }
     }
@@ -99,9 +84,9 @@ impl Authority {
                 revoked_certs,
                 key_identifier_method: KeyIdMethod::Sha256,
             };
-            list.signed_by(&self.issuer).unwrap().pem().unwrap()
+            list.signed_by(&self.0.issuer).unwrap().pem().unwrap()
         };
-        let path = self.directory.join("revoked.crl");
+        let path = self.0.folder.join("revoked.crl");
         fs::write(&path, list(2023, Vec::new()) + &list(2024, vec![revoked])).unwrap();
         Some(path)
     }
@@ -233,14 +218,9 @@ async fn certificate_authenticates_its_user() {
     let connector = Connector::new(&root, &[]).unwrap();
     let call = async |path: &str, body: &str| {
         let stream = TcpStream::connect(address).await.unwrap();
-        let mut stream = connector.connect(&address.to_string(), stream).await.unwrap();
-        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
-        let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = Vec::new();
-        // The server may close the connection without a TLS shutdown.
-        stream.read_to_end(&mut response).await.ok();
-        String::from_utf8(response).unwrap()
+        let stream = connector.connect(&address.to_string(), stream).await.unwrap();
+        let request = Request::new(address, &format!("POST /v3/{path}"), body);
+        request.send_over(stream).await.unwrap().to_string()
     };
     for user in ["root", "guest"] {
         let body = format!(r#"{{"name":"{user}","options":{{"no_password":true}}}}"#);
@@ -367,12 +347,9 @@ async fn servers_generate_self_signed_certificates() {
     put(&format!("http://{plain}"), &TlsSettings::default()).await;
     let stream = TcpStream::connect(metrics).await.unwrap();
     let connector = Connector::new(&trusting, &[]).unwrap();
-    let mut stream = connector.connect(&metrics.to_string(), stream).await.unwrap();
-    let request = b"GET /livez HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    stream.write_all(request).await.unwrap();
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).await.ok();
-    assert!(response.starts_with(b"HTTP/1.1 200 "), "{response:?}");
+    let stream = connector.connect(&metrics.to_string(), stream).await.unwrap();
+    let response = Request::new(metrics, "GET /livez", "").send_over(stream).await.unwrap();
+    assert_eq!(response.status, 200, "{response}");
     let verifying = Authority::new(directory.path(), "other").issue("me", 1, YEAR_FAR);
     let error = refusal(&url, &verifying).await;
     assert!(error.contains("unknown authority"), "{error}");

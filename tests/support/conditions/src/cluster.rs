@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -12,6 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::{join_all, try_join_all};
 use kvraft_chaos::Links;
+use kvraft_harness::deref_to_field;
 use kvraft_launcher::{Member, Program};
 use kvraft_proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, StatusResponse, kv_client::KvClient,
@@ -48,19 +48,7 @@ pub(crate) struct Cluster {
     pub(crate) exits: Vec<String>,
 }
 
-impl Deref for Cluster {
-    type Target = kvraft_launcher::Cluster;
-
-    fn deref(&self) -> &Self::Target {
-        &self.processes
-    }
-}
-
-impl DerefMut for Cluster {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.processes
-    }
-}
+deref_to_field!(Cluster, processes: kvraft_launcher::Cluster);
 
 impl Cluster {
     /// Prepares the members without starting them.

@@ -2,14 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Read as _, Write as _},
-    net::TcpStream,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_harness::map_parallel;
+use kvraft_http::{Request, Response};
 use serde_json::{Value, json};
 
 use crate::history::{Reading, Record, WRITES};
@@ -17,27 +16,22 @@ use crate::history::{Reading, Record, WRITES};
 /// Exceeds the servers' `request-timeout`, so that their own error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn request(address: &str, method: &str, path: &str, body: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    let text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(text.as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    let (head, body) = response.split_once("\r\n\r\n").context("the response is incomplete")?;
-    if head.split(' ').nth(1) != Some("200") {
-        let error: Value = serde_json::from_str(body).unwrap_or_default();
-        bail!("{}", error["message"].as_str().unwrap_or(body));
+fn request(address: &str, line: &str, body: &str) -> Result<String> {
+    let request = Request::new(address, line, body);
+    let Response { status, body, .. } = request.send_blocking_within(RESPONSE_TIMEOUT)?;
+    if status != 200 {
+        let error: Value = serde_json::from_str(&body).unwrap_or_default();
+        bail!("{}", error["message"].as_str().unwrap_or(&body));
     }
-    Ok(body.to_owned())
+    Ok(body)
 }
 
 fn call(address: &str, path: &str, body: &Value) -> Result<Value> {
-    Ok(serde_json::from_str(&request(address, "POST", path, &body.to_string())?)?)
+    Ok(serde_json::from_str(&request(address, &format!("POST {path}"), &body.to_string())?)?)
 }
 
 pub(crate) fn metric(address: &str, name: &str) -> Result<f64> {
-    let page = request(address, "GET", "/metrics", "")?;
+    let page = request(address, "GET /metrics", "")?;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("there is no metric {name}"))?.parse()?)
 }

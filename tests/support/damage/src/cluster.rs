@@ -1,12 +1,12 @@
 //! The servers of a template or a case, and the commands that run beside them.
 
 use std::{
-    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     process::Stdio,
 };
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_harness::deref_to_field;
 use kvraft_launcher::{Guard, Janitor, Log, Program, without_settings};
 
 use crate::{Options, case::Setup};
@@ -41,19 +41,7 @@ pub(crate) struct Output {
     pub(crate) text: String,
 }
 
-impl Deref for Cluster {
-    type Target = kvraft_launcher::Cluster;
-
-    fn deref(&self) -> &Self::Target {
-        &self.processes
-    }
-}
-
-impl DerefMut for Cluster {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.processes
-    }
-}
+deref_to_field!(Cluster, processes: kvraft_launcher::Cluster);
 
 impl Cluster {
     pub(crate) fn new(options: &Options, setup: Setup, folder: &Path, port: u16) -> Result<Self> {

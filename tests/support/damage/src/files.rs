@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use kvraft_harness::remove_folder;
 
 /// Maps each relative path to its contents, or to `None` for a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,11 +85,4 @@ impl Files {
         let is_inside = |name: &&String| Path::new(name).parent() == Some(Path::new(folder));
         self.0.keys().filter(is_inside).cloned().collect()
     }
-}
-
-pub(crate) fn remove_folder(path: &Path) -> Result<()> {
-    if path.exists() {
-        fs::remove_dir_all(path).with_context(|| format!("cannot remove {}", path.display()))?;
-    }
-    Ok(())
 }

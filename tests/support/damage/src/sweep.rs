@@ -9,13 +9,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_harness::{isolated, map_parallel, output};
+use kvraft_harness::{isolated, map_parallel, output, remove_folder};
 use parking_lot::Mutex;
 
 use crate::{
     Options,
     case::{Mutation, Setup},
-    files::remove_folder,
     pacer::Pacer,
     report::{Report, Violation},
     template,

@@ -9,12 +9,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_harness::remove_folder;
 
 use crate::{
     Options, api,
     case::{Kind, Setup},
     cluster::{Cluster, PORT_COUNT},
-    files::{Files, remove_folder},
+    files::Files,
     history::{CHECKPOINTED_COUNT, EARLIER_COUNTS, Record, TEMPLATE_COUNT, WRITES, twin_writes},
     mutation::paths_of,
     salvage::salvage,

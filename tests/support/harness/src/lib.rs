@@ -1,8 +1,36 @@
-//! Commands, namespaces, seeds and parallel jobs, for `xtask`, `conditions` and `damage`.
+//! Commands, files, certificates, seeds and parallel jobs, for tests, `xtask`, `conditions` and
+//! `damage`.
+
+mod certificates;
+mod files;
 
 use std::{ops::Range, path::Path, process::Command, sync::Mutex};
 
 use anyhow::{Context as _, Result, ensure};
+
+pub use certificates::{Authority, Certificate};
+pub use files::{files_below, remove_folder, repository_path};
+
+/// Makes a wrapper dereference to one of its fields. Tests use wrappers to add their own clients
+/// to the launcher's types.
+#[macro_export]
+macro_rules! deref_to_field {
+    ($wrapper:ty, $field:ident: $target:ty) => {
+        impl std::ops::Deref for $wrapper {
+            type Target = $target;
+
+            fn deref(&self) -> &$target {
+                &self.$field
+            }
+        }
+
+        impl std::ops::DerefMut for $wrapper {
+            fn deref_mut(&mut self) -> &mut $target {
+                &mut self.$field
+            }
+        }
+    };
+}
 
 /// Runs `command` and returns its stdout. On failure, the error includes stdout and stderr.
 pub fn output(command: &mut Command) -> Result<String> {

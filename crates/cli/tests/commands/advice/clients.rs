@@ -2,18 +2,14 @@
 
 use std::process::Command;
 
-use serde_json::Value;
-
 use super::{assert_advises, assert_serving, finding, next_command, origin::Origin, paste, quoted};
 use crate::{
-    interfaces::request,
+    fixtures::raise_corrupt_alarm,
     nodes::{KVRAFT, Node, cluster, combined, found, nodes, spawn, success},
 };
 
 fn decimal_id(node: &Node) -> String {
-    let status: Value =
-        serde_json::from_str(&node.wait(&["status", "-w", "json"], |_| true)).unwrap();
-    status[0]["Status"]["header"]["member_id"].to_string()
+    node.status()["header"]["member_id"].to_string()
 }
 
 #[test]
@@ -35,9 +31,7 @@ fn added_member_is_removed_or_started_with_the_printed_commands() {
 #[test]
 fn diverged_member_is_replaced_although_etcdctl_ignores_our_variables() {
     let mut nodes = Origin::Founded.start();
-    let id = decimal_id(&nodes[2]);
-    let body = format!(r#"{{"action":"ACTIVATE","alarm":"CORRUPT","memberID":"{id}"}}"#);
-    request(&nodes[0], &format!("POST /v3/maintenance/alarm {body}"));
+    raise_corrupt_alarm(&nodes[0], &nodes[2]);
     let mut status = Command::new(KVRAFT);
     status.args(["status", "--check"]).env("KVRAFT_ENDPOINTS", &nodes[0].client);
     let printed = nodes[0].wait_for_text("has diverged", || combined(&status.output().unwrap()));
@@ -85,7 +79,7 @@ fn printed_names_and_ids_are_accepted_as_arguments() {
     for word in [id, name, peer, client, &node.client, &decimal_id(&node)] {
         success(&node.execute(&["move-leader", word, "--command-timeout=4m"]));
     }
-    request(&node, r#"POST /v3/lease/grant {"ID":"-5","TTL":"600"}"#);
+    node.request(r#"POST /v3/lease/grant {"ID":"-5","TTL":"600"}"#);
     let leases = node.wait(&["lease", "list"], |list| list.lines().count() == 2);
     let lease = leases.lines().next_back().unwrap();
     success(&node.execute(&["lease", "revoke", lease, "--command-timeout=4m"]));

@@ -2,14 +2,14 @@
 //!
 //! A server's settings are in `Node::flags`, so they stay in place until advice changes them.
 
-use std::{fs, io, os::unix::fs::symlink};
+use std::os::unix::fs::symlink;
 
-use flate2::read::GzDecoder;
 use kvraft_launcher::{Log, Program};
 
 use super::{assert_advises, assert_serving, finding};
 use crate::{
     evidence::wait_for,
+    fixtures::{self, ETCD_3_7},
     nodes::{KVRAFT, Node, first_members, nodes, text},
     shell::repository_path,
 };
@@ -100,12 +100,7 @@ pub(super) fn use_etcd_flags(nodes: &mut [Node]) {
 
 /// Writes the data directory of an etcd cluster of one.
 pub(super) fn write_etcd_data(node: &Node) {
-    for (sample, path) in [("snapshot.db.gz", "snap/db"), ("log.wal.gz", "wal/0.wal")] {
-        let packed = fs::File::open(repository_path("testdata/etcd-3.7").join(sample)).unwrap();
-        let path = node.data.join("member").join(path);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        io::copy(&mut GzDecoder::new(packed), &mut fs::File::create(path).unwrap()).unwrap();
-    }
+    fixtures::write_etcd_data(ETCD_3_7, &node.data);
 }
 
 fn adopt_and_grow(nodes: &mut [Node]) {

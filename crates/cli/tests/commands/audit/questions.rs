@@ -10,8 +10,8 @@ use crate::{
     secure::Files,
 };
 
-/// The common name that `rcgen` gives each certificate.
-const CERTIFICATE: &str = "(certificate rcgen self signed cert)";
+/// The caller that presents the certificate of [`Files`].
+const CERTIFICATE: &str = "(certificate me)";
 
 /// A server that requires certificates, but has no users.
 struct Site {

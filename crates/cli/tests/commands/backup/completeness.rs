@@ -4,10 +4,13 @@ use std::{fs, path::Path, process::Output};
 
 use kvraft_client::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
-use super::{load, unpack};
-use crate::nodes::{
-    Node, assert_fails, assert_succeeds, block_on, cluster, folder, found, nodes, run, success,
-    text,
+use super::load;
+use crate::{
+    fixtures::{flip_bit, unpack},
+    nodes::{
+        Node, assert_fails, assert_succeeds, block_on, cluster, folder, found, nodes, run, success,
+        text,
+    },
 };
 
 fn back_up(file: &Path, nodes: &[&Node], flags: &[&str]) -> Output {
@@ -109,14 +112,7 @@ fn export_of_a_log_with_a_lost_write_needs_salvage() {
         nodes[0].put(key, value);
     }
     nodes.iter_mut().for_each(|node| node.kill());
-    for entry in fs::read_dir(nodes[0].data.join("journal")).unwrap() {
-        let path = entry.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(14).position(|it| it == b"<acknowledged>") {
-            bytes[at] ^= 4;
-            fs::write(path, bytes).unwrap();
-        }
-    }
+    flip_bit(&nodes[0].data.join("journal"), "<acknowledged>");
     let file = nodes[0].data.with_extension("db");
     let export = ["export", text(&file), "--data-dir", text(&nodes[0].data)];
     assert_fails(&run(&export), &["log is lost", "--salvage"]);
@@ -130,8 +126,7 @@ fn export_of_a_log_with_a_lost_write_needs_salvage() {
 #[test]
 fn etcd_data_directory_is_not_reported_as_verified() {
     let etcd = folder("verify-etcd");
-    unpack(include_bytes!("../../../../../testdata/etcd-3.4/db.gz"), &etcd.join("member/snap/db"));
-    let log = include_bytes!("../../../../../testdata/etcd-3.4/log.wal.gz");
-    unpack(log, &etcd.join("member/wal/0.wal"));
+    unpack("etcd-3.4/db.gz", &etcd.join("member/snap/db"));
+    unpack("etcd-3.4/log.wal.gz", &etcd.join("member/wal/0.wal"));
     assert_fails(&verify(&etcd), &["cannot be verified"]);
 }
