@@ -233,14 +233,18 @@ impl ReplicaGroup {
         }
     }
 
+    /// Steps a server's watch lane, which takes no part in a round. Passes its requests to the
+    /// state machine, and appends its other outputs.
+    pub(crate) fn step_watchers(&mut self, id: MemberId, outputs: &mut Vec<LaneOutput>) {
+        let now = self.clock();
+        let replica = self.replica(id);
+        replica.step(LaneId::Watch, now, outputs);
+        let requests = outputs.extract_if(.., |it| matches!(it, LaneOutput::Machine(_)));
+        requests.for_each(|request| route(request, &mut replica.inboxes));
+    }
+
     pub(crate) fn input(&mut self, id: MemberId, input: NodeIn) {
-        self.processes
-            .get_mut(&id)
-            .expect("the server is running")
-            .replica
-            .inboxes
-            .node
-            .push(input);
+        self.replica(id).inboxes.node.push(input);
     }
 
     /// Submits a put to one of a few keys. Each value size has its own keys.

@@ -13,8 +13,7 @@ use kvraft_kv::{
     Response, TxnRequest, Versions, WatchIn, WatchRequest, decode_events,
 };
 use kvraft_replica::{
-    Fatal, Host as _, IntegrityEvent, IntegrityOptions, LaneId, LaneIn, LaneOutput, Now,
-    OpenOptions, Outcome, route,
+    Fatal, Host as _, IntegrityEvent, IntegrityOptions, LaneIn, LaneOutput, OpenOptions, Outcome,
 };
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
@@ -214,11 +213,7 @@ fn watch(group: &mut Group, request: WatchRequest) -> Option<Vec<i64>> {
     group.replica(A).inboxes.deliver(LaneIn::Watch(create));
     let mut outputs = Vec::new();
     for _ in 0..100 {
-        let now = Now { instant: group.now, wall_ms: 1 };
-        let replica = group.replica(A);
-        replica.step(LaneId::Watch, now, &mut outputs);
-        let requests = outputs.extract_if(.., |it| matches!(it, LaneOutput::Machine(_)));
-        requests.for_each(|request| route(request, &mut replica.inboxes));
+        group.step_watchers(A, &mut outputs);
         group.rounds(1);
     }
     group.replica(A).inboxes.deliver(LaneIn::Watch(WatchIn::Close(stream)));

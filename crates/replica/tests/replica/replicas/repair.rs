@@ -163,11 +163,7 @@ fn watch(group: &mut Group, key: String) -> LaneOutput {
     group.replica(A).inboxes.deliver(LaneIn::Watch(create));
     let mut outputs = Vec::new();
     until(group, |it| {
-        let now = Now { instant: it.now, wall_ms: 1 };
-        let replica = it.replica(A);
-        replica.step(LaneId::Watch, now, &mut outputs);
-        let requests = outputs.extract_if(.., |it| matches!(it, LaneOutput::Machine(_)));
-        requests.for_each(|request| route(request, &mut replica.inboxes));
+        it.step_watchers(A, &mut outputs);
         outputs.len() > 1
     });
     outputs.swap_remove(1)
