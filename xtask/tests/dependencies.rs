@@ -11,6 +11,7 @@ use std::{
 };
 
 use cargo_metadata::{DependencyKind, MetadataCommand};
+use kvraft_harness::{files_below, repository_path};
 
 /// The core crates and the workspace crates that each may depend on. Other crates are unrestricted.
 const CORES: [(&str, &[&str]); 12] = [
@@ -171,19 +172,14 @@ fn crate_paths_are_found_in_nested_use_trees() {
 
 /// The path below `src`, and the text, of each Rust file of a crate.
 fn sources(name: &str) -> Vec<(String, String)> {
-    let root = PathBuf::from(format!("{}/../crates/{name}/src", env!("CARGO_MANIFEST_DIR")));
-    let mut pending = vec![root.clone()];
-    let mut found = Vec::new();
-    while let Some(path) = pending.pop() {
-        if let Ok(entries) = fs::read_dir(&path) {
-            pending.extend(entries.map(|entry| entry.expect("it is readable").path()));
-        } else if path.extension().is_some_and(|it| it == "rs") {
-            let file =
-                path.strip_prefix(&root).expect("it is below the root").display().to_string();
-            found.push((file, fs::read_to_string(&path).expect("it is readable")));
-        }
-    }
-    found
+    let root = repository_path(&format!("crates/{name}/src"));
+    let mut paths = files_below(&root).expect("the folder is readable");
+    paths.retain(|path| path.extension().is_some_and(|it| it == "rs"));
+    let read = |path: &PathBuf| {
+        let file = path.strip_prefix(&root).expect("it is below the root").display().to_string();
+        (file, fs::read_to_string(path).expect("it is readable"))
+    };
+    paths.iter().map(read).collect()
 }
 
 /// Checks the module order in `LAYERS`. An import through a re-export in the crate root also fails
