@@ -20,7 +20,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvraft_base::MemberId;
 use kvraft_launcher::Member;
-use kvraft_launcher::control::ServerState;
+use kvraft_net::control::ServerState;
 use kvraft_sim::{Fault, MemberChoice, Target};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};

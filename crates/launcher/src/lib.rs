@@ -5,14 +5,12 @@
 //!
 //! Invariant: a server does not outlive its [`Member`], even if this process is killed.
 //!
-//! Only the optional module `control` has async code, so that `xtask` builds quickly. Callers wait
-//! for readiness with their own client.
+//! This crate sends no requests and has no async code, so that `xtask` builds quickly. Callers
+//! wait for readiness with their own client.
 
 #![warn(missing_docs)]
 
 mod cluster;
-#[cfg(feature = "control")]
-pub mod control;
 mod guard;
 mod janitor;
 mod log;

@@ -15,7 +15,7 @@ use kvraft_client::{
     Builder, Client, ClusterIdentity, Discovery, diagnosis::without_scheme,
     proto::etcdserverpb::Member,
 };
-use kvraft_launcher::control::ClusterStatus;
+use kvraft_net::control::ClusterStatus;
 use parking_lot::Mutex;
 
 use crate::{
@@ -125,7 +125,7 @@ impl Monitor {
         let ids = self.state.lock().await.ids.clone();
         let found = LocalCluster::find(&ids, FAULT_FIND_TIMEOUT).await;
         let local = found.context("no `kvraft cluster` on this machine runs these servers")?;
-        kvraft_launcher::control::inject(local.base_port, fault).await
+        kvraft_net::control::inject(local.base_port, fault).await
     }
 
     /// Replaces the client for keys if the trusted addresses have changed.

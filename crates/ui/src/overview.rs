@@ -11,7 +11,7 @@ use kvraft_client::{
         kvraft::v1::{Busy, TopResponse},
     },
 };
-use kvraft_launcher::control::ClusterStatus;
+use kvraft_net::control::ClusterStatus;
 use serde::Serialize;
 
 use crate::{

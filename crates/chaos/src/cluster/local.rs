@@ -6,7 +6,7 @@
 use std::{fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use kvraft_launcher::control::{ClusterStatus, ServerState, ServerStatus, is_linux};
+use kvraft_net::control::{ClusterStatus, ServerState, ServerStatus, is_linux};
 use kvraft_sim::{Fault, Target};
 use tokio::{
     net::{TcpListener, TcpStream},

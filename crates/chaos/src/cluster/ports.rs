@@ -33,10 +33,7 @@ impl ReservedPort {
     /// # Errors
     /// If no port or file descriptor is free, or the system is not Linux.
     pub fn new() -> Result<Self> {
-        ensure!(
-            kvraft_launcher::control::is_linux(),
-            "servers can run behind proxies only on Linux"
-        );
+        ensure!(kvraft_net::control::is_linux(), "servers can run behind proxies only on Linux");
         let reserve = || {
             let socket = TcpSocket::new_v4()?;
             socket.bind(ANY_PORT)?;

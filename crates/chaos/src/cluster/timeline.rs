@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_launcher::control::ServerState;
+use kvraft_net::control::ServerState;
 use parking_lot::Mutex;
 
 /// An event on the timeline.

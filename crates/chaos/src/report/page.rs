@@ -6,7 +6,7 @@ use kvraft_history::{
     Action, HistoryEvent, OpName, Outcome,
     words::{describe_operation, describe_seen, word},
 };
-use kvraft_launcher::control::ServerState;
+use kvraft_net::control::ServerState;
 use kvraft_trace::run::{
     self, Band, BandKind, Change, Clock, Event, NodeId, NodeKind, Power, Role, Run,
 };

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings, diagnosis::without_credentials};
-use kvraft_launcher::control::ClusterStatus;
+use kvraft_net::control::ClusterStatus;
 
 use crate::{
     common::{

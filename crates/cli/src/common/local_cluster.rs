@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kvraft_launcher::control::{ClusterStatus, ServerState};
+use kvraft_net::control::{ClusterStatus, ServerState};
 
 use super::waiting;
 
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Returns the cluster's state. It may have been started just now, so waits up to `time_max`.
 pub(crate) async fn find(base_port: u16, time_max: Duration) -> Result<ClusterStatus> {
     let started = async {
-        while !kvraft_launcher::control::is_running(base_port).await {
+        while !kvraft_net::control::is_running(base_port).await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -27,7 +27,7 @@ pub(crate) async fn find(base_port: u16, time_max: Duration) -> Result<ClusterSt
              --local=BASE_PORT"
         )
     })?;
-    kvraft_launcher::control::status(base_port).await
+    kvraft_net::control::status(base_port).await
 }
 
 /// The servers' client addresses. Those that run and are not cut off come first.

@@ -191,7 +191,7 @@ async fn launch(
 /// Returns the initial members that have not been removed, after checking that their ports are
 /// free.
 fn members(directory: &ClusterDirectory, args: &ClusterArgs) -> Result<Vec<Member>> {
-    let has_proxies = args.proxy || args.page.ui && kvraft_launcher::control::is_linux();
+    let has_proxies = args.proxy || args.page.ui && kvraft_net::control::is_linux();
     let base = args.base_port;
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
@@ -267,7 +267,7 @@ async fn serve(
     let responder =
         Responder { cluster: Arc::clone(&cluster), coordinator, tracing_server, screen };
     let mut control = JoinSet::new();
-    match kvraft_launcher::control::serve(args.base_port, |request| responder.respond(request)) {
+    match kvraft_net::control::serve(args.base_port, |request| responder.respond(request)) {
         Ok(requests) => drop(control.spawn(requests)),
         Err(error) => screen.print(&format!("{error:#}")),
     }

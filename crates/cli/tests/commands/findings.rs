@@ -176,7 +176,7 @@ fn network_faults_and_dead_servers_are_named() {
     let mut cluster = spawn(command.arg("--data-dir").arg(root.join("data")), &root.join("log"));
     let flags = vec![format!("--endpoints=127.0.0.1:{port}")];
     let monitor = Monitor { flags, log: Log::new(root.join("log")) };
-    let inject = |fault| drop(block_on(kvraft_launcher::control::inject(port, fault)).unwrap());
+    let inject = |fault| drop(block_on(kvraft_net::control::inject(port, fault)).unwrap());
     monitor.wait_until_healthy();
     wait_for(&monitor.log, || match monitor.run("move-leader server-1") {
         output if output.status.success() => Ok(()),

@@ -36,7 +36,7 @@ fn servers_of(fault: &str) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use crate::Scenario;
+    use crate::run::Scenario;
 
     use super::absent_server;
 

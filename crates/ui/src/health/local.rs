@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use kvraft_client::diagnosis::without_scheme;
-use kvraft_launcher::control::ClusterStatus;
+use kvraft_net::control::ClusterStatus;
 use tokio::time::timeout;
 
 const BASE_PORT_DEFAULT: u16 = 2379;
@@ -25,7 +25,7 @@ impl LocalCluster {
         for (endpoint, id) in ids {
             if let Some((address, base_port)) = base_port(endpoint, *id)
                 && let Ok(Ok(status)) =
-                    timeout(time_max, kvraft_launcher::control::status(base_port)).await
+                    timeout(time_max, kvraft_net::control::status(base_port)).await
                 && status.servers.iter().any(|server| server.client == address)
             {
                 return Some(Self { base_port, status });

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use kvraft_client::proto::etcdserverpb::{Member, StatusResponse};
-use kvraft_launcher::control::{ClusterStatus, ServerState, ServerStatus};
+use kvraft_net::control::{ClusterStatus, ServerState, ServerStatus};
 
 use crate::health::{
     ConnectionFlags, Examiner, LocalCluster, Metrics, Observation, Report,

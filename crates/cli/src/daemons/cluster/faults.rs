@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kvraft_client::{Client, Error};
-use kvraft_launcher::control::{ClusterStatus, ServerState, ServerStatus};
+use kvraft_net::control::{ClusterStatus, ServerState, ServerStatus};
 
 use crate::common::{tables::table, waiting};
 
@@ -78,7 +78,7 @@ impl FaultCommand {
 /// Stops the cluster, or injects the fault and prints the state of the servers.
 pub(super) async fn run(base_port: u16, command: &FaultCommand) -> Result<()> {
     let fault = match command {
-        FaultCommand::Stop => return kvraft_launcher::control::stop(base_port).await,
+        FaultCommand::Stop => return kvraft_net::control::stop(base_port).await,
         // An empty fault only requests the state.
         FaultCommand::Status => String::new(),
         FaultCommand::Kill(Server { server }) => format!("kill {server}"),
@@ -91,7 +91,7 @@ pub(super) async fn run(base_port: u16, command: &FaultCommand) -> Result<()> {
         FaultCommand::Disconnect(Server { server }) => format!("disconnect {server}"),
         FaultCommand::Reconnect(Repair { server, .. }) => format!("reconnect {server}"),
     };
-    let status = kvraft_launcher::control::inject(base_port, &fault).await?;
+    let status = kvraft_net::control::inject(base_port, &fault).await?;
     let row = |server: &ServerStatus| {
         let state = match server.state {
             ServerState::Running => "running",

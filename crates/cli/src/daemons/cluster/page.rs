@@ -42,8 +42,7 @@ impl PageArgs {
             port: self.ui_port.unwrap_or(0),
         })
         .await?;
-        let note =
-            if kvraft_launcher::control::is_linux() { "" } else { "; partitions need Linux" };
+        let note = if kvraft_net::control::is_linux() { "" } else { "; partitions need Linux" };
         let message = format!("open {} in a browser{note}", ui.url());
         tasks.spawn(async move {
             if let Err(error) = ui.serve().await {

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Result;
 use kvraft_chaos::LocalCluster;
-use kvraft_launcher::control::ClusterStatus;
+use kvraft_net::control::ClusterStatus;
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::screen::Screen;
@@ -21,7 +21,7 @@ pub(super) struct Responder {
 impl Responder {
     pub(super) async fn respond(self, request: String) -> Result<ClusterStatus> {
         let mut fault = request.as_str();
-        if request == kvraft_launcher::control::STOP_REQUEST {
+        if request == kvraft_net::control::STOP_REQUEST {
             // The signal takes the same path as an operator's.
             kill_process(getpid(), Signal::TERM)?;
             // An empty fault only requests the status.

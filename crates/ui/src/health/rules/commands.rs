@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 
 use kvraft_client::diagnosis::{OTHER_CLUSTER, without_scheme};
-use kvraft_launcher::control::{ServerState, ServerStatus};
+use kvraft_net::control::{ServerState, ServerStatus};
 
 use super::Cluster;
 use crate::health::{LocalCluster, Observation};
