@@ -184,8 +184,15 @@ fn the_kubernetes_manifest_makes_a_cluster() {
     );
 
     let container = &spec["template"]["spec"]["containers"][0];
-    let variables = container["env"].as_array().unwrap().iter();
-    assert!(variables.map(|it| it["name"].as_str().unwrap()).eq(["POD_NAME", "POD_NAMESPACE"]));
+    let variables = container["env"].as_array().unwrap();
+    let names = variables.iter().map(|it| it["name"].as_str().unwrap());
+    assert!(names.eq(["POD_NAME", "POD_NAMESPACE", "ETCD_LOAD_BALANCER"]));
+    // The pods below run without this variable, because no Service exists here.
+    let is_balancer = |it: &&Value| it["kind"] == "Service" && it["spec"]["clusterIP"].is_null();
+    let balancer = documents.iter().find(is_balancer).unwrap();
+    let host = balancer["metadata"]["name"].as_str().unwrap();
+    let port = &balancer["spec"]["ports"][0]["port"];
+    assert_eq!(variables[2]["value"], format!("{host}.$(POD_NAMESPACE).svc:{port}"));
     let pod = |number| {
         let name = format!("kvraft-{number}");
         let launch = Launch { command: texts(&container["command"]), variables: Vec::new() };
