@@ -49,7 +49,7 @@ pub(crate) struct Cell {
     /// The writes that succeeded, and are not stored.
     pub(super) lost_writes: usize,
     pub(super) empty_responses: usize,
-    /// The events that a watch had delivered already, or that precede it.
+    /// The events that a watch had delivered already, that precede it, or that are out of order.
     pub(super) repeated_events: usize,
     /// The events that a watch skipped, or still lacks without having ended.
     pub(super) missed_events: usize,
@@ -114,7 +114,8 @@ impl Cell {
                     let revision = revision.parse()?;
                     let revisions = &mut watches.entry(prefix).or_default().revisions;
                     let is_new = revision >= first_revision && revisions.insert(revision);
-                    cell.repeated_events += usize::from(!is_new);
+                    let is_in_order = revisions.last() == Some(&revision);
+                    cell.repeated_events += usize::from(!is_new || !is_in_order);
                 }
                 ["empty", _] => cell.empty_responses += 1,
                 ["ended", prefix, ..] => watches.entry(prefix).or_default().has_ended = true,
@@ -128,6 +129,9 @@ impl Cell {
         }
         ensure!(pending.is_empty(), "requests have no result: {:?}", pending.keys());
         ensure!(cell.outage_requests > 0, "no request was sent during the outage");
+        // A broken program would fail equally with both systems, and so pass each comparison.
+        let has_succeeded = transcript.iter().any(|(_, line)| line.starts_with("ok "));
+        ensure!(has_succeeded, "no request has succeeded, even before or after the outage");
         for (prefix, watch) in watches {
             let writes = store.iter().filter(|(key, _)| key.starts_with(prefix));
             let revisions = writes.map(|(_, stored)| stored.revision);
@@ -235,6 +239,20 @@ mod tests {
         let cell = condense("watch w 1,event w 11,ended w why", &stored).unwrap();
         assert_eq!((cell.missed_events, cell.ended_watches), (1, 1));
         assert_eq!(condense("watch w 1", &stored).unwrap().missed_events, 3);
+    }
+
+    #[test]
+    fn event_out_of_order_counts_as_repeated() {
+        let stored = [("w1", 10, 1), ("w2", 11, 1)];
+        let cell = condense("watch w 1,event w 11,event w 10", &stored).unwrap();
+        assert_eq!((cell.repeated_events, cell.missed_events), (1, 0));
+    }
+
+    #[test]
+    fn transcript_without_any_success_is_an_error() {
+        let lines = ["fault", "get a 3", "failed a"];
+        let transcript = Vec::from(lines.map(|line| (Duration::ZERO, line.to_owned())));
+        assert!(Cell::new(&transcript, &Store::new(), 10).is_err());
     }
 
     #[test]
