@@ -22,6 +22,7 @@ mod tests;
 mod write;
 
 pub use error::BoltError;
-pub use layout::VALUE_SIZE_BYTES_MAX;
-pub use read::{Bolt, Bucket, Cursor, Row};
-pub use write::{BoltWriter, META_SIZE_BYTES};
+pub(crate) use read::Cursor;
+pub use read::{Bolt, Bucket, Row};
+pub use write::BoltWriter;
+pub(crate) use write::META_SIZE_BYTES;

@@ -37,7 +37,7 @@ pub struct Exported {
     /// Table damage that the server detected while running. Rows may be missing.
     pub table_damage: Option<String>,
     /// Whether a `CORRUPT` alarm applies to this server's data.
-    pub is_accused: bool,
+    is_accused: bool,
 }
 
 impl Exported {

@@ -35,7 +35,7 @@ pub fn zeroes(size_bytes: usize) -> Bytes {
 
 /// Whether `bytes` is all zeroes. Usually inspects only the first few bytes.
 #[must_use]
-pub fn is_zeroes(bytes: &[u8]) -> bool {
+fn is_zeroes(bytes: &[u8]) -> bool {
     // Comparing large chunks is several times faster than comparing single bytes.
     bytes.chunks(ZEROES.len()).all(|part| *part == ZEROES[..part.len()])
 }

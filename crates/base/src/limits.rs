@@ -63,7 +63,7 @@ pub const PEER_FRAME_OVERHEAD_BYTES: usize = 128;
 
 /// Frames up to this size are still queued when larger ones are dropped, because a busy connection
 /// must not lose heartbeats, votes and responses.
-pub const PEER_SMALL_FRAME_SIZE_BYTES_MAX: usize = 4096;
+const PEER_SMALL_FRAME_SIZE_BYTES_MAX: usize = 4096;
 
 /// Extra capacity in every peer frame queue that is reserved for small frames.
 pub const PEER_RESERVE_SIZE_BYTES: usize = 1 << 20;

@@ -75,7 +75,7 @@ pub use machine::{
     kv::{Applied, Kv, Stats},
     memory::{MemoryUse, deletion_bytes_within, deletion_memory},
     prefetch::Prefetch,
-    read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
+    read_cursor::ReadCursor,
     record_hash::{HashPart, HashProgress, RecordHash},
 };
 pub use read::{
@@ -84,20 +84,14 @@ pub use read::{
 };
 pub use state::{
     alarms::{alarms_row, read_alarms},
-    auth::AUTH_SIZE_BYTES_MAX,
     backup_rows::{DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key},
-    leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime},
+    leases::{LEASE_TTL_S_MAX, LeaseTime},
     pending_checkpoint::PendingCheckpoint,
     quotas::Quotas,
-    sessions::{
-        RESULT_SIZE_BYTES_MAX, RESULTS_SIZE_BYTES_MAX, SESSION_COUNT_MAX,
-        SESSION_RESULTS_SIZE_BYTES_MAX, SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX,
-        SESSION_TTL_MS_MIN,
-    },
+    sessions::{RESULT_SIZE_BYTES_MAX, SESSION_TTL_MS_MIN},
 };
 pub use types::{
     key_value::KeyValue,
-    meta::META_STATE,
     span_set::SpanSet,
     version::{
         StateError, Unsupported, VERSION_AUTH, VERSION_DELETION_LIMITS, VERSION_GUARD_FOLDER,
@@ -107,6 +101,6 @@ pub use types::{
     work_budget::WorkBudget,
 };
 pub use watch::{
-    DeferredEvents, Event, EventPiece, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub,
-    WatchIn, WatchOptions, WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
+    DeferredEvents, Event, EventPiece, EvictionCause, WatchBacklog, WatchHub, WatchIn,
+    WatchOptions, WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
 };

@@ -87,7 +87,7 @@ impl Config {
 
     /// The duration of a read lease, or `None` if it is disabled.
     #[must_use]
-    pub fn read_lease_duration(&self) -> Option<Duration> {
+    pub(crate) fn read_lease_duration(&self) -> Option<Duration> {
         self.lease.and_then(|lease| lease.length(self.election_timeout))
     }
 

@@ -34,7 +34,7 @@ impl LeaseReads {
     /// The read lease's duration, counted from sending the heartbeat, or `None` if drift and margin
     /// exceed the election timeout.
     #[must_use]
-    pub fn length(&self, election_timeout: Duration) -> Option<Duration> {
+    pub(crate) fn length(&self, election_timeout: Duration) -> Option<Duration> {
         let drift = election_timeout * self.drift_ppm_max / 1_000_000 + Duration::from_nanos(1);
         election_timeout.checked_sub(drift)?.checked_sub(self.margin)
     }

@@ -47,7 +47,7 @@ mod space;
 mod table;
 
 pub use directory::{
-    identity::{FORMAT_VERSION, Identity, is_formatted, read_identity},
+    identity::{Identity, is_formatted, read_identity},
     peers::Directories,
     replacement::Replacement,
     restore::{RESTORE_MARKER_PATH, refuse_unfinished},

@@ -26,7 +26,7 @@ const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
 /// Maximum size of a page's elements. Only a page with a large value approaches it.
-pub const VALUE_SIZE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const VALUE_SIZE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {

@@ -114,14 +114,14 @@ impl<'f> Bolt<'f> {
 
     /// The size of a page.
     #[must_use]
-    pub fn page_size_bytes(&self) -> u64 {
+    pub(crate) fn page_size_bytes(&self) -> u64 {
         self.page_size
     }
 
     /// Whether [`BoltWriter`](super::BoltWriter) wrote the file and bbolt has not modified it. Such
     /// a file has transaction id 0 or 1, which bbolt itself uses only for a file without buckets.
     #[must_use]
-    pub fn is_from_writer(&self) -> bool {
+    pub(crate) fn is_from_writer(&self) -> bool {
         self.transaction <= 1
     }
 
@@ -169,7 +169,7 @@ impl<'f> Bolt<'f> {
     ///
     /// # Errors
     /// [`BoltError`].
-    pub fn cursor(&self, bucket: &Bucket) -> Result<Cursor<'_>, BoltError> {
+    pub(crate) fn cursor(&self, bucket: &Bucket) -> Result<Cursor<'_>, BoltError> {
         let mut pages_left = self.end;
         let first = match &bucket.0 {
             BucketRoot::Root(id) => self.page(*id, &mut pages_left)?,
@@ -231,7 +231,7 @@ impl<'f> Bolt<'f> {
 
 /// A position among the keys of a bucket, which moves in key order.
 #[derive(Debug)]
-pub struct Cursor<'b> {
+pub(crate) struct Cursor<'b> {
     bolt: &'b Bolt<'b>,
     /// The pages from the root to the current leaf, each with the index of its next element.
     path: Vec<(Page, u16)>,
@@ -246,7 +246,7 @@ impl Cursor<'_> {
     ///
     /// # Errors
     /// [`BoltError`].
-    pub fn row(&self) -> Result<Option<RowRef<'_>>, BoltError> {
+    pub(crate) fn row(&self) -> Result<Option<RowRef<'_>>, BoltError> {
         match self.element()? {
             Some((page, element)) if element.is_bucket => {
                 Err(page.damaged("nested buckets are not supported"))
@@ -263,7 +263,7 @@ impl Cursor<'_> {
     ///
     /// # Errors
     /// [`BoltError`].
-    pub fn advance(&mut self) -> Result<(), BoltError> {
+    pub(crate) fn advance(&mut self) -> Result<(), BoltError> {
         while let Some((page, next)) = self.path.last_mut() {
             let at = *next;
             if at == page.header.count {

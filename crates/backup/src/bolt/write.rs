@@ -14,7 +14,7 @@ use super::layout::{
 /// The page size of most machines. Machines with another page size can still read the file.
 const PAGE_SIZE: usize = 4096;
 /// The size of the two meta pages at the start of a file that [`BoltWriter`] writes.
-pub const META_SIZE_BYTES: u64 = 2 * PAGE_SIZE as u64;
+pub(crate) const META_SIZE_BYTES: u64 = 2 * PAGE_SIZE as u64;
 /// Amount of data to buffer before each write. It fits into the CPU's cache.
 const BUFFER_SIZE_BYTES: usize = 256 << 10;
 /// A bucket up to this size is stored inline in its parent leaf.
@@ -41,7 +41,7 @@ impl<'f> BoltWriter<'f> {
     /// Creates a writer that passes the file to `sink` in pieces, each with its offset. The data
     /// pages come first, in order and without gaps from offset [`META_SIZE_BYTES`]. The meta pages
     /// at the start of the file come last.
-    pub fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
+    pub(crate) fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
         let sink = Box::new(sink);
         let pages = Pages { sink, is_measuring: false, buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }

@@ -214,7 +214,7 @@ pub enum AuthRequest {
 impl AuthRequest {
     /// The request's display name.
     #[must_use]
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Enable { .. } => "EnableAuth",
             Self::Disable => "DisableAuth",

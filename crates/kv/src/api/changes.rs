@@ -42,10 +42,10 @@ pub struct ChangesRequest {
     pub from: Cursor,
     /// The keys whose previous value a watcher needs. Previous values of other keys are not read,
     /// because a large deletion could otherwise use unbounded memory.
-    pub with_prev: Arc<SpanSet<Bytes>>,
+    pub(crate) with_prev: Arc<SpanSet<Bytes>>,
     /// Whether the request is for prompt watchers: those that have been up to date, and whose
     /// clients still read. They also receive the changes that were compacted in the meantime.
-    pub is_prompt: bool,
+    pub(crate) is_prompt: bool,
     /// The oldest revision that any prompt watcher needs, for
     /// [`Kv::keep_changes_from`](crate::Kv::keep_changes_from).
     pub keep_from: Option<i64>,

@@ -287,7 +287,7 @@ pub enum Request {
     /// Open a session: the client's id is the index of this entry.
     OpenSession {
         /// The session's idle timeout on the replicated clock, in milliseconds. 0 selects the
-        /// default. See [`crate::SESSION_TTL_MS_MAX`].
+        /// default. See `SESSION_TTL_MS_MAX`.
         ttl_ms: u64,
     },
     /// Close a session and discard its results.

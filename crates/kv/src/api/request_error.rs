@@ -120,7 +120,7 @@ pub enum RequestError {
     /// A transaction that writes was submitted as a query.
     #[error("kvraft: transaction writes and needs a log entry")]
     NotReadonly,
-    /// The response would exceed [`crate::ANSWER_SIZE_BYTES_MAX`].
+    /// The response would exceed `ANSWER_SIZE_BYTES_MAX`.
     #[error("kvraft: the answer is too large; read it in parts, with a limit")]
     AnswerTooLarge,
     /// The client is not authenticated, or a new user has no name.
@@ -165,7 +165,7 @@ pub enum RequestError {
     /// The user lacks permission.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
-    /// Users and roles would exceed [`crate::AUTH_SIZE_BYTES_MAX`], or one of them would exceed its
+    /// Users and roles would exceed `AUTH_SIZE_BYTES_MAX`, or one of them would exceed its
     /// row limit.
     #[error("kvraft: users and roles are too large; delete some, or grant ranges instead of keys")]
     AuthFull,

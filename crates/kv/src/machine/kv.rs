@@ -146,7 +146,7 @@ impl Kv {
 
     /// An empty store for a server that supports these cluster versions.
     #[must_use]
-    pub fn with_versions(versions: Versions) -> Self {
+    pub(crate) fn with_versions(versions: Versions) -> Self {
         let index = Index::default();
         let sessions = Sessions::default();
         let leases = Leases::default();

@@ -38,7 +38,7 @@ use crate::{
 
 /// Bound on the memory that one request uses to select and sort its pairs. Values count only if the
 /// request sorts by them.
-pub const ANSWER_SIZE_BYTES_MAX: usize = 256 << 20;
+pub(crate) const ANSWER_SIZE_BYTES_MAX: usize = 256 << 20;
 
 /// A query and its progress.
 #[derive(Clone, Debug)]

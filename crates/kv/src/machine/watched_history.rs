@@ -53,7 +53,7 @@ impl Clone for WatchedHistory {
 }
 
 impl Kv {
-    /// Keeps the changes from `revision` on readable for [prompt](crate::ChangesRequest::is_prompt)
+    /// Keeps the changes from `revision` on readable for prompt
     /// watchers, even if later entries compact them, and releases older ones.
     pub fn keep_changes_from(&mut self, revision: i64, now: Instant) {
         let history = &mut self.watched_history;

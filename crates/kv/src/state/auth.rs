@@ -25,7 +25,6 @@ use bytes::Bytes;
 use kvraft_base::{DecodeError, Index, TableId, checksum, mix};
 use serde::{Deserialize, Serialize};
 
-pub use self::change::AUTH_SIZE_BYTES_MAX;
 pub(crate) use self::permit::Operation;
 use self::{merged_roles::MergedRoles, ranges::Ranges};
 use crate::{

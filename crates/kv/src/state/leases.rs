@@ -31,7 +31,7 @@ use crate::{
 /// The maximum TTL of a lease, in seconds. Matches etcd's.
 pub const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
 /// The maximum number of leases. Further grants are rejected.
-pub const LEASE_COUNT_MAX: usize = 1 << 20;
+pub(crate) const LEASE_COUNT_MAX: usize = 1 << 20;
 
 /// The approximate memory of a lease with its timer and the first node of its keys, and of an
 /// attached key without its bytes.

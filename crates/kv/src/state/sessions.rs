@@ -47,16 +47,16 @@ use crate::{
 /// The minimum session TTL, in milliseconds. Shorter TTLs are raised to it.
 pub const SESSION_TTL_MS_MIN: u64 = 1_000;
 /// The maximum session TTL, in milliseconds: one day. Longer TTLs are lowered to it.
-pub const SESSION_TTL_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+pub(crate) const SESSION_TTL_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// The default session TTL, in milliseconds.
-pub const SESSION_TTL_MS_DEFAULT: u64 = 5 * 60 * 1_000;
+pub(crate) const SESSION_TTL_MS_DEFAULT: u64 = 5 * 60 * 1_000;
 /// The maximum number of sessions. A new session is rejected instead of evicting another.
-pub const SESSION_COUNT_MAX: usize = 10_000;
+pub(crate) const SESSION_COUNT_MAX: usize = 10_000;
 /// The limit on one session's unacknowledged results, in bytes. It is checked before a result is
 /// added.
-pub const SESSION_RESULTS_SIZE_BYTES_MAX: u64 = 1024 * 1024;
+pub(crate) const SESSION_RESULTS_SIZE_BYTES_MAX: u64 = 1024 * 1024;
 /// The limit on the results of all sessions, in bytes. Every snapshot includes them.
-pub const RESULTS_SIZE_BYTES_MAX: u64 = 128 * 1024 * 1024;
+pub(crate) const RESULTS_SIZE_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// The maximum size of a stored result. For a larger one, only the fact of its execution is stored.
 pub const RESULT_SIZE_BYTES_MAX: usize = 1024 * 1024;
 /// The overhead charged per result: its key, and its bookkeeping in memory and in the table.

@@ -17,9 +17,9 @@ use super::{
 use crate::{
     Answer, CompactResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
     DeleteRangeResponse, HashKvResponse, KeyValue, LeaseTime, PutRequest, PutResponse, Query,
-    RangeRequest, RangeResponse, Request, RequestError, RequestOp, Response, ResponseOp,
-    SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, SessionOp, SortOrder,
-    SortTarget, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, Request, RequestError, RequestOp, Response, ResponseOp, SessionOp,
+    SortOrder, SortTarget, TxnRequest, TxnResponse,
+    state::sessions::{SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN},
 };
 
 type Pairs = BTreeMap<Bytes, KeyValue>;

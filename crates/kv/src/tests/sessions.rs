@@ -7,7 +7,7 @@ use super::{
     harness::{Machine, session},
     script::{check, parse_request},
 };
-use crate::{PutRequest, Request, RequestError, SESSION_RESULTS_SIZE_BYTES_MAX};
+use crate::{PutRequest, Request, RequestError, state::sessions::SESSION_RESULTS_SIZE_BYTES_MAX};
 
 /// An unknown, closed or expired session is rejected and never revived.
 #[test]

@@ -162,7 +162,7 @@ fn transaction_chooses_its_branch_again_after_a_compaction() {
 fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let mut machine = Machine::default();
     let value = "x".repeat(1 << 20);
-    let count = crate::ANSWER_SIZE_BYTES_MAX as u64 / (1 << 20) + 1;
+    let count = crate::machine::read_cursor::ANSWER_SIZE_BYTES_MAX as u64 / (1 << 20) + 1;
     for n in 0..count {
         machine.request(put(key(n), &value));
     }

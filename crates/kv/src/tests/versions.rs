@@ -5,7 +5,7 @@ use expect_test::expect;
 use kvraft_base::{Entry, EntryKind, Index, TableId, Term};
 
 use super::{harness::Machine, script::check};
-use crate::{Command, Kv, META_STATE, Origin, Request, StateError, Versions};
+use crate::{Command, Kv, Origin, Request, StateError, Versions, types::meta::META_STATE};
 
 const OLD: Versions = Versions { oldest: 1, newest: 1 };
 

@@ -214,7 +214,7 @@ fn cluster_version(state: &Bytes) -> Result<u32, DecodeError> {
 }
 
 /// The key of the row in [`TableId::Meta`] that holds the state's scalar values.
-pub const META_STATE: &[u8] = b"state";
+pub(crate) const META_STATE: &[u8] = b"state";
 const VERSION_OFFSET: usize = 1 + 8 + 8 + 8;
 /// The highest valid revision. A higher one indicates damage: a restored store starts below
 /// `i64::MAX / 2`, and no store can add another `i64::MAX / 4` revisions. The limit keeps later

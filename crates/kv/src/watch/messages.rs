@@ -141,7 +141,7 @@ impl WatchResponse {
     /// Moves some watchers from `also` into a new response. Counting one copy of the events per
     /// watcher, it moves as many as fit into about `size_bytes`, but at least one. Returns `None`
     /// if the whole response fits in that size.
-    pub fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
+    pub(crate) fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
         let count = match self.deferred {
             // Deferred events are read for one watcher at a time.
             Some(_) => 1,

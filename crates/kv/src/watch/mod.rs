@@ -61,7 +61,7 @@ use crate::{
 };
 
 /// The maximum number of watchers per server.
-pub const WATCHER_COUNT_MAX: usize = 1 << 20;
+pub(crate) const WATCHER_COUNT_MAX: usize = 1 << 20;
 
 /// The maximum total size of all watchers' keys.
 const KEYS_SIZE_BYTES_MAX: usize = 256 << 20;

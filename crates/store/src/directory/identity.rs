@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Version of the on-disk formats that this build writes, and the newest it reads.
-pub const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 /// The minimum format version that a reader must support to read this build's files.
 pub(crate) const READER_VERSION_MIN: u32 = 1;
 pub(crate) const IDENTITY_PATH: &str = "identity";

@@ -18,7 +18,7 @@ use crate::{
 
 /// The maximum total size of all users, roles and permissions, in bytes. They all stay in memory,
 /// and deleting a role revokes it from all its users in one entry.
-pub const AUTH_SIZE_BYTES_MAX: usize = 16 << 20;
+pub(crate) const AUTH_SIZE_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum size of a user's or role's row, in bytes. Every change rewrites the whole row.
 const ROW_SIZE_BYTES_MAX: usize = 1 << 20;

@@ -48,11 +48,11 @@ pub struct DamagedRecord {
     /// The CRC-32C of the key and the intact value.
     pub checksum: u32,
     /// The segment file.
-    pub path: String,
+    pub(crate) path: String,
     /// The offset of the value in the file.
-    pub offset: u64,
+    pub(crate) offset: u64,
     /// Description of the damage.
-    pub detail: String,
+    pub(crate) detail: String,
 }
 
 impl DamagedRecord {
