@@ -37,7 +37,7 @@ pub use playback::{Divergence, NamedSegment, Outcome, SeenTurn, owner, replay, t
 pub use redact::redacted;
 pub use replay::{Difference, Played, Replay};
 pub use segment::{
-    Cut, FORMAT_VERSION, Follows, Header, KIND_RECORDS, Segment, SegmentError, Step, Steps,
-    append_block, end_block, header_bytes, image_block, records_block, seal_block,
+    Cut, Follows, Header, KIND_RECORDS, Segment, SegmentError, Step, Steps, append_block,
+    end_block, header_bytes, image_block, records_block, seal_block,
 };
 pub use turns::{End, Image, ImageError, Turn, TurnWriter};

@@ -57,7 +57,7 @@ impl IntegrityOptions {
     /// The time after which a record counts as having no intact copy. It allows for a peer to
     /// reconnect and to checkpoint the record.
     #[must_use]
-    pub fn repair_timeout(&self) -> Duration {
+    pub(crate) fn repair_timeout(&self) -> Duration {
         self.retry_interval * 20
     }
 

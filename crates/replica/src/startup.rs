@@ -35,7 +35,7 @@ use kvraft_kv::VERSION_MEMBER_DIRECTORY;
 use self::rejoin::LocalData;
 pub use self::{
     admission::{Applicant, Denial, FoundCluster},
-    adoption::{Absence, AbsentMember, Adoption, Conversion},
+    adoption::{AbsentMember, Adoption, Conversion},
     etcd_data::{EtcdData, EtcdState},
     forced::StoredMembers,
     founding::{DerivedIds, ExpectedCluster, SALT_MASK},

@@ -204,7 +204,7 @@ impl Session {
 
     /// The number of pending operations that have a sequence number.
     #[must_use]
-    pub fn pending_count(&self) -> usize {
+    pub(crate) fn pending_count(&self) -> usize {
         self.numbering.as_ref().map_or(0, Numbering::pending_count)
     }
 

@@ -58,11 +58,11 @@ pub struct Played {
     /// The node's outputs.
     pub node: Vec<LaneOutput>,
     /// The machine's outputs.
-    pub machine: Vec<LaneOutput>,
+    pub(crate) machine: Vec<LaneOutput>,
     /// The divergence from the recording, if any.
     pub difference: Option<Difference>,
     /// The number of digests and hashes compared.
-    pub compared: u64,
+    pub(crate) compared: u64,
 }
 
 /// A replay of one server's `Node` and `MachineLane`.
@@ -153,7 +153,7 @@ impl Replay {
 
     /// Compares the current state with the next segment's image; the machine only if both have it.
     /// If only the image has a machine, the replay restarts from the image.
-    pub fn enter_segment(&mut self, next: Image) -> Option<Difference> {
+    pub(crate) fn enter_segment(&mut self, next: Image) -> Option<Difference> {
         let Image { node: mut next_node, machine: next_machine } = next;
         let mut recorded = Image { node: next_node.image()?, machine: next_machine };
         let mut replayed = Image { node: self.node.image()?, machine: None };

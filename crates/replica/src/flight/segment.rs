@@ -21,7 +21,7 @@ use super::{
 };
 
 /// The version of the files that this program writes, and the only one that it reads.
-pub const FORMAT_VERSION: u32 = 19;
+pub(crate) const FORMAT_VERSION: u32 = 19;
 
 const MAGIC: &[u8; 8] = b"kvraftfr";
 const BLOCK_HEAD_BYTES: usize = 8;
@@ -83,7 +83,7 @@ pub struct SegmentError {
     /// The byte offset in the file.
     pub offset: u64,
     /// A description of the problem.
-    pub what: String,
+    pub(crate) what: String,
 }
 
 impl SegmentError {
@@ -165,7 +165,7 @@ pub struct Step {
     /// The turn's result, or `None` if the server stopped during the turn.
     pub end: Option<End>,
     /// The file offset of the block that contains the turn.
-    pub offset: u64,
+    pub(crate) offset: u64,
 }
 
 /// A parsed and validated segment file.

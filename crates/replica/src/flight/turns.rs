@@ -123,7 +123,7 @@ pub struct Turn {
     /// The machine's inputs, except those from the node.
     pub machine: Vec<MachineIn>,
     /// Whether zeroes stand in for large values, so that the machine cannot be replayed.
-    pub has_omitted_values: bool,
+    pub(crate) has_omitted_values: bool,
 }
 
 /// The result of a turn.
@@ -134,7 +134,7 @@ pub struct End {
     /// Digest of the machine's state and outputs.
     pub machine: u32,
     /// Hash of the machine's whole state, recorded periodically.
-    pub state_hash: Option<u64>,
+    pub(crate) state_hash: Option<u64>,
     /// Rows read from the table while applying entries.
     pub(super) rows: Vec<Row>,
 }

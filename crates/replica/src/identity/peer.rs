@@ -211,7 +211,7 @@ impl PeerIdentity {
     /// An initial member that was removed counts as listed. It needs the ids to learn of its
     /// removal, and could otherwise found another cluster.
     #[must_use]
-    pub fn is_listed_by(&self, peer: &Self, contact: Contact) -> bool {
+    pub(crate) fn is_listed_by(&self, peer: &Self, contact: Contact) -> bool {
         let is_proven = |id| contact == Contact::Dialed && id == peer.member;
         let is_listed = match contact {
             Contact::Dialed => peer.addresses.contains_key(&self.member),

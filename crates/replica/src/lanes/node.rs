@@ -163,7 +163,7 @@ impl Node {
 
     /// Frames from peers that could not be decoded.
     #[must_use]
-    pub fn frames_refused(&self) -> u64 {
+    pub(crate) fn frames_refused(&self) -> u64 {
         self.frames_refused
     }
 

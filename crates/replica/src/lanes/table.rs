@@ -72,7 +72,7 @@ impl TableLane {
 
     /// Supplies the result of the start: the log's [proof](kvraft_store::Journal::replacement), and
     /// whether the table ends before the log begins.
-    pub fn on_recovered(&mut self, replacement: Option<Replacement>, awaits_snapshot: bool) {
+    pub(crate) fn on_recovered(&mut self, replacement: Option<Replacement>, awaits_snapshot: bool) {
         self.storage.log_replacement = replacement;
         self.storage.awaits_snapshot = awaits_snapshot;
     }

@@ -141,7 +141,7 @@ pub struct ForwardScope {
     /// The only term in which the attempt may be appended.
     pub term: Term,
     /// The lowest number of an attempt for which the sender still waits.
-    pub floor: u64,
+    pub(crate) floor: u64,
 }
 
 /// A request for a lease's remaining time.
@@ -176,7 +176,7 @@ pub struct DeletionLimit {
     /// The space, in bytes.
     pub size_bytes: u64,
     /// The last entry whose deletions are accounted for.
-    pub applied: Index,
+    pub(crate) applied: Index,
 }
 
 /// Identifies one round of a leader's version queries. Responses to earlier rounds are ignored.

@@ -130,7 +130,7 @@ pub struct Inboxes {
     pub journal: Vec<JournalIn>,
     pub machine: Vec<MachineIn>,
     pub table: Vec<TableIn>,
-    pub watch: Vec<WatchIn>,
+    pub(crate) watch: Vec<WatchIn>,
 }
 
 impl Inboxes {

@@ -69,12 +69,12 @@ pub struct AbsentMember {
     /// The member.
     pub member: ListedMember,
     /// The state of its server.
-    pub absence: Absence,
+    pub(crate) absence: Absence,
 }
 
 /// The reason why an adoption waits for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Absence {
+pub(crate) enum Absence {
     /// Nothing responds at its address.
     Silent,
     /// It runs etcd.

@@ -52,7 +52,7 @@ impl Provenance {
 
     /// Whether one of the peers proves that the data belongs to `cluster`.
     #[must_use]
-    pub fn belongs_to(&self, cluster: ClusterId, reports: &[PeerReport]) -> bool {
+    pub(crate) fn belongs_to(&self, cluster: ClusterId, reports: &[PeerReport]) -> bool {
         reports.iter().any(|report| report.cluster == cluster && self.compare(report).is_ok())
     }
 

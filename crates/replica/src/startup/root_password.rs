@@ -54,7 +54,7 @@ pub enum RootStep {
 impl RootConditions {
     /// Whether the settings name a password for a new directory.
     #[must_use]
-    pub fn applies_password(self) -> bool {
+    pub(crate) fn applies_password(self) -> bool {
         self.has_password && !self.is_formatted && !self.has_etcd_data
     }
 

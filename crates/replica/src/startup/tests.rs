@@ -3,7 +3,7 @@ use kvraft_base::{
 };
 use kvraft_kv::StateHeader;
 
-use super::*;
+use super::{adoption::Absence, *};
 use crate::identity::PeerIdentity;
 
 const CLUSTER: ClusterId = ClusterId(7);

@@ -13,7 +13,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 impl MachineLane {
     /// Evicts the records that were not read since the last call, and the least recently used
     /// index blocks. Call it repeatedly under memory pressure.
-    pub fn shrink_caches(&self) {
+    pub(crate) fn shrink_caches(&self) {
         self.reader().evict_unused();
         self.kv.shrink_cache();
     }
