@@ -86,11 +86,11 @@ impl fmt::Display for Ending {
 pub struct CheckReport {
     /// How the check ended.
     #[serde(flatten)]
-    pub ending: Ending,
+    pub(crate) ending: Ending,
     /// Whether it exited with 0.
-    pub has_passed: bool,
+    pub(crate) has_passed: bool,
     /// The last part of its output.
-    pub output: String,
+    pub(crate) output: String,
 }
 
 impl fmt::Display for CheckReport {
@@ -115,7 +115,7 @@ pub struct CommandReport {
     /// Whether the command contacted the cluster.
     pub has_connected: bool,
     /// The number of times that a replica was restarted.
-    pub restart_count: usize,
+    pub(crate) restart_count: usize,
     /// The last part of the command's output, if the output was captured.
     pub output: String,
 }
@@ -123,7 +123,7 @@ pub struct CommandReport {
 impl CommandReport {
     /// The stable name of the command's failure, if it failed.
     #[must_use]
-    pub fn failure(&self) -> Option<&'static str> {
+    pub(crate) fn failure(&self) -> Option<&'static str> {
         match self.ending {
             Ending::Exited { code: 0 } | Ending::Stopped if self.has_connected => None,
             Ending::Exited { code: 0 } | Ending::Stopped => Some("never-connected"),

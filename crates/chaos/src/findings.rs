@@ -69,28 +69,28 @@ const GUIDE_PATH: &str = "docs/guides/writing-a-client.md";
 
 /// A mistake that the program made during a run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// The stable name of the mistake, such as `watch-gap`.
-    pub mistake: &'static str,
+    pub(crate) mistake: &'static str,
     /// Whether the requests prove that the mistake did harm. If false, the finding is only a
     /// suspicion, because a correct program could have sent the same requests.
-    pub is_proven: bool,
+    pub(crate) is_proven: bool,
     /// The time since the cluster became ready.
     #[serde(rename = "at_seconds", serialize_with = "crate::encoding::as_seconds")]
-    pub at: Duration,
+    pub(crate) at: Duration,
     /// The name and id of the process that made the mistake.
-    pub client: String,
+    pub(crate) client: String,
     /// The affected key.
     #[serde(serialize_with = "crate::encoding::as_lossy_text")]
-    pub key: Bytes,
+    pub(crate) key: Bytes,
     /// One sentence that states what happened.
-    pub summary: String,
+    pub(crate) summary: String,
     /// The requests and changes that show the mistake, in order.
-    pub requests: Vec<String>,
+    pub(crate) requests: Vec<String>,
     /// The usual fix.
-    pub fix: String,
+    pub(crate) fix: String,
     /// The section of the documentation that shows the correct pattern.
-    pub guide: String,
+    pub(crate) guide: String,
     /// The arrival times of the requests in `requests`, which identify them in the request list.
     #[serde(skip)]
     pub(crate) request_times: Vec<Duration>,

@@ -35,10 +35,8 @@ pub use cluster::{
     ports::ReservedPort,
     program::ServerProgram,
 };
-pub use command::{
-    CheckReport, CommandOutput, CommandReport, Ending, environment::ENDPOINTS_PLACEHOLDER,
-};
-pub use findings::{Coverage, Finding, Waiver};
+pub use command::{CheckReport, CommandOutput, CommandReport, Ending};
+pub use findings::{Coverage, Waiver};
 pub use options::{Interrupted, Options};
 pub use plan::{
     DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX,

@@ -33,18 +33,18 @@ pub const CUT_SHORT_NOTE: &str = "`--until-judged` was stopped by `--timeout`";
 pub struct InjectedFault {
     /// The time since the cluster became ready.
     #[serde(rename = "at_seconds", serialize_with = "as_seconds")]
-    pub at: Duration,
+    pub(crate) at: Duration,
     /// The fault, and the server that it affected.
-    pub text: String,
+    pub(crate) text: String,
 }
 
 /// A guarantee that the servers broke.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
     /// The name of the simulator's check for the same guarantee.
-    pub check: &'static str,
+    pub(crate) check: &'static str,
     /// The evidence.
-    pub detail: String,
+    pub(crate) detail: String,
     /// The operations that show the violation, if any.
     #[serde(skip)]
     pub(crate) operations: Vec<OpName>,
@@ -62,15 +62,15 @@ impl Violation {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct TestCounts {
     /// Operations with a result.
-    pub succeeded: usize,
+    pub(crate) succeeded: usize,
     /// Operations that were reported to have no effect.
-    pub failed: usize,
+    pub(crate) failed: usize,
     /// Operations with an unknown outcome.
-    pub unknown: usize,
+    pub(crate) unknown: usize,
     /// Events that the watchers received.
-    pub watch_events: usize,
+    pub(crate) watch_events: usize,
     /// Leases whose expiry was observed.
-    pub leases: usize,
+    pub(crate) leases: usize,
 }
 
 /// The overall result, from best to worst.
@@ -114,7 +114,7 @@ pub struct Report {
     /// The guarantees that the servers broke.
     pub violations: Vec<Violation>,
     /// The mistakes of the user's command.
-    pub findings: Vec<Finding>,
+    pub(crate) findings: Vec<Finding>,
     /// The extent to which each mistake was tested. It is empty for the built-in test.
     pub coverage: Vec<Coverage>,
     /// Limitations of the analysis of the command's requests.
@@ -203,7 +203,7 @@ impl Report {
 
     /// The last lines of a failed command's captured output, indented.
     #[must_use]
-    pub fn output_tail(&self) -> Option<String> {
+    fn output_tail(&self) -> Option<String> {
         let failed = self.command.as_ref().filter(|it| it.failure().is_some())?;
         Some(last_lines(&failed.output)).filter(|tail| !tail.is_empty())
     }

@@ -264,9 +264,9 @@ pub struct StoreOp {
     /// The operation's id.
     pub name: OpName,
     /// The request.
-    pub operation: Operation,
+    pub(crate) operation: Operation,
     /// The response.
-    pub seen: Option<Seen>,
+    pub(crate) seen: Option<Seen>,
 }
 
 /// One operation, assembled from its events. Times are indexes into the history's events.
@@ -281,7 +281,7 @@ pub struct Episode<'a> {
     /// The index of the completion, and the outcome; `None` if the history ends first.
     pub completed: Option<(u64, &'a Outcome)>,
     /// The position at which the operation took effect.
-    pub place: Option<Place>,
+    pub(crate) place: Option<Place>,
 }
 
 impl History {
@@ -372,7 +372,7 @@ impl History {
     /// Returns the input for the linearizability search. Omits failed operations, serializable
     /// reads and reads without a response, which cannot cause a violation.
     #[must_use]
-    pub fn calls(&self) -> Vec<Call<StoreOp>> {
+    pub(crate) fn calls(&self) -> Vec<Call<StoreOp>> {
         let episodes = self.episodes();
         episodes.iter().filter_map(Episode::to_call).collect()
     }
@@ -424,7 +424,7 @@ impl History {
 impl HistoryEvent {
     /// The operation that this event belongs to.
     #[must_use]
-    pub fn name(&self) -> OpName {
+    pub(crate) fn name(&self) -> OpName {
         match self {
             Self::Invoked { name, .. }
             | Self::Completed { name, .. }
@@ -453,7 +453,7 @@ impl Seen {
 impl Episode<'_> {
     /// Whether the client received a result.
     #[must_use]
-    pub fn is_seen(&self) -> bool {
+    pub(crate) fn is_seen(&self) -> bool {
         self.seen().is_some()
     }
 
@@ -492,7 +492,7 @@ impl Episode<'_> {
 impl Action {
     /// Whether the action may change the store.
     #[must_use]
-    pub fn may_write(&self) -> bool {
+    fn may_write(&self) -> bool {
         matches!(self, Self::Put { .. } | Self::Delete { .. })
     }
 }

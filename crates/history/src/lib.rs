@@ -19,6 +19,6 @@ mod witness;
 pub use explain::{Explanation, explain};
 pub use history::*;
 pub use judge::{Judgement, Searched, describe_violation, judge, search};
-pub use linear::{Call, LinearVerdict, Model, check_linear, check_linear_by_key};
-pub use models::{KeyModel, KeyState, PastModel, PastState, StoreModel, StoreState};
+pub use linear::{Call, LinearVerdict, Model, check_linear};
+pub use models::{PastModel, PastState, StoreModel, StoreState};
 pub use witness::{Place, Role, WitnessViolation, Witnessed, check_witness};

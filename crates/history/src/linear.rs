@@ -125,7 +125,7 @@ pub fn check_linear<M: Model>(
 ///
 /// Returns the first key with a violation, or else the first inconclusive one. Indexes in the
 /// verdict refer to `calls`.
-pub fn check_linear_by_key<M: Model, K: Ord + Clone>(
+pub(crate) fn check_linear_by_key<M: Model, K: Ord + Clone>(
     model: &M,
     calls: &[Call<M::Op>],
     step_count_max: u64,

@@ -56,17 +56,17 @@ impl Model for StoreModel {
 impl StoreState {
     /// The current revision; initially 1.
     #[must_use]
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision
     }
 
     /// All keys, in order.
-    pub fn shown(&self) -> impl ExactSizeIterator<Item = &Shown> {
+    pub(crate) fn shown(&self) -> impl ExactSizeIterator<Item = &Shown> {
         self.keys.values()
     }
 
     /// Executes an operation and returns the expected response.
-    pub fn execute(&mut self, operation: &Operation) -> Seen {
+    pub(crate) fn execute(&mut self, operation: &Operation) -> Seen {
         let (succeeded, actions) = match operation {
             Operation::One(action) | Operation::Serializable(action) => {
                 (true, std::slice::from_ref(action))
@@ -144,7 +144,7 @@ pub struct PastModel {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PastState {
     /// The current state.
-    pub store: StoreState,
+    store: StoreState,
     /// The oldest revision that can be read.
     compacted: i64,
     /// All keys at each revision.
@@ -228,11 +228,11 @@ fn span(keys: &BTreeMap<Bytes, Shown>, key: &Bytes, end: Option<&Bytes>) -> Vec<
 /// A model of one key, for histories of single-key puts, reads and deletes. Each key can then be
 /// searched separately, see [`KeyModel::key_of`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct KeyModel;
+pub(crate) struct KeyModel;
 
 /// State of [`KeyModel`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KeyState {
+pub(crate) struct KeyState {
     /// The key's value, if it exists, and its mod revision, if any response has revealed it.
     entry: Option<(Bytes, Option<i64>)>,
     /// The highest store revision that an operation on this key has returned.
@@ -243,7 +243,7 @@ impl KeyModel {
     /// Returns the operation's single key, or `None` for a range or a transaction, which need
     /// [`StoreModel`].
     #[must_use]
-    pub fn key_of(operation: &Operation) -> Option<&Bytes> {
+    pub(crate) fn key_of(operation: &Operation) -> Option<&Bytes> {
         match operation {
             Operation::One(
                 Action::Put { key, .. }

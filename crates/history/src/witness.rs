@@ -39,10 +39,10 @@ pub struct Witnessed<Op> {
     /// The request and its observed result.
     pub op: Op,
     /// The invocation's position in the order of all calls and returns.
-    pub called: u64,
+    pub(crate) called: u64,
     /// The return's position in the order of all calls and returns; `None` if the client never got
     /// a result.
-    pub returned: Option<u64>,
+    pub(crate) returned: Option<u64>,
     /// The position at which the operation took effect.
     pub place: Place,
 }

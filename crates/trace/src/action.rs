@@ -302,7 +302,7 @@ pub struct VoteResponse {
 impl Action {
     /// Returns the name and body in log format.
     #[must_use]
-    pub fn to_parts(&self) -> (String, String) {
+    pub(crate) fn to_parts(&self) -> (String, String) {
         // A variant is written as {"Name":body}.
         let text = serde_json::to_string(self).expect("an action is plain data");
         let (tag, body) = text[2..text.len() - 1].split_once("\":").expect("a variant has a name");
@@ -312,7 +312,7 @@ impl Action {
     /// Parses a name and body from a log. Returns `None` if the name is unknown or the body does
     /// not match it.
     #[must_use]
-    pub fn from_parts(tag: &str, body: &str) -> Option<Self> {
+    pub(crate) fn from_parts(tag: &str, body: &str) -> Option<Self> {
         if tag.is_empty() || !tag.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return None;
         }

@@ -58,7 +58,7 @@ impl VectorClock {
     }
 
     /// Increments a node's component, saturating at `u64::MAX`.
-    pub fn tick(&mut self, identity: &Identity) {
+    pub(crate) fn tick(&mut self, identity: &Identity) {
         self.set(identity, self.get(identity).saturating_add(1));
     }
 

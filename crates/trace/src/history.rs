@@ -13,11 +13,11 @@ use crate::record::{Log, Record};
 const LOST_RECORDS_TAG: &str = "RecordsLost";
 
 /// An index into [`History::hosts`].
-pub type Host = u16;
+pub(crate) type Host = u16;
 
 /// An index of a trace's records by host and rank (the 1-based position among that host's records).
 #[derive(Debug)]
-pub struct History<'a> {
+pub(crate) struct History<'a> {
     log: &'a Log,
     hosts: Vec<&'a str>,
     /// The index of each host, by name.
@@ -38,9 +38,9 @@ pub struct History<'a> {
 
 /// A cycle in the happens-before relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cycle {
+pub(crate) struct Cycle {
     /// The index in the trace of one record in the cycle.
-    pub place: u32,
+    pub(crate) place: u32,
 }
 
 impl<'a> History<'a> {
@@ -49,7 +49,7 @@ impl<'a> History<'a> {
     /// # Panics
     /// If the log has more than 65,536 hosts, which [`Log::read`] rejects, or 2^32 records.
     #[must_use]
-    pub fn new(log: &'a Log) -> Self {
+    pub(crate) fn new(log: &'a Log) -> Self {
         let mut numbers = BTreeMap::<&str, Host>::new();
         let mut hosts = Vec::new();
         let mut by_host = Vec::<Vec<u32>>::new();
@@ -95,7 +95,7 @@ impl<'a> History<'a> {
     /// node's link to a record of the old process then appears to name one of the new process. The
     /// sign of this is a received token that no record has generated.
     #[must_use]
-    pub fn across_restarts(log: &'a Log) -> Self {
+    pub(crate) fn across_restarts(log: &'a Log) -> Self {
         let mut history = Self::new(log);
         if history.out_of_order.is_some() || !has_token_of_unknown_origin(log) {
             return history;
@@ -116,7 +116,7 @@ impl<'a> History<'a> {
 
     /// Whether [`History::across_restarts`] has dropped any link.
     #[must_use]
-    pub fn has_dropped_links(&self) -> bool {
+    pub(crate) fn has_dropped_links(&self) -> bool {
         self.has_dropped_links
     }
 
@@ -132,44 +132,44 @@ impl<'a> History<'a> {
 
     /// The log.
     #[must_use]
-    pub fn log(&self) -> &'a Log {
+    pub(crate) fn log(&self) -> &'a Log {
         self.log
     }
 
     /// Names of the hosts, in the order in which they first appear.
     #[must_use]
-    pub fn hosts(&self) -> &[&'a str] {
+    pub(crate) fn hosts(&self) -> &[&'a str] {
         &self.hosts
     }
 
     /// Host and rank of a record.
     #[must_use]
-    pub fn place(&self, record: u32) -> (Host, u64) {
+    pub(crate) fn place(&self, record: u32) -> (Host, u64) {
         self.places[record as usize]
     }
 
     /// The records of a host, in order.
     #[must_use]
-    pub fn of_host(&self, host: Host) -> &[u32] {
+    pub(crate) fn of_host(&self, host: Host) -> &[u32] {
         &self.by_host[usize::from(host)]
     }
 
     /// The number of records of `host` in this record's causal past.
     #[must_use]
-    pub fn known(&self, record: u32, host: Host) -> u64 {
+    pub(crate) fn known(&self, record: u32, host: Host) -> u64 {
         let known = &self.known[record as usize];
         known.iter().find(|(it, _)| *it == host).map_or(0, |(_, rank)| *rank)
     }
 
     /// The number of each host's records in this record's causal past. Zero counts are omitted.
     #[must_use]
-    pub fn all_known(&self, record: u32) -> &[(Host, u64)] {
+    pub(crate) fn all_known(&self, record: u32) -> &[(Host, u64)] {
         &self.known[record as usize]
     }
 
     /// The index of a host, or `None` if it has no records.
     #[must_use]
-    pub fn host(&self, identity: &str) -> Option<Host> {
+    pub(crate) fn host(&self, identity: &str) -> Option<Host> {
         self.numbers.get(identity).copied()
     }
 
@@ -177,7 +177,7 @@ impl<'a> History<'a> {
     /// until`. Placeholders for lost records count as missing. The result is meaningless if the log
     /// is [`History::out_of_order`].
     #[must_use]
-    pub fn missing_count(&self, identity: &str, after: u64, until: u64) -> u64 {
+    pub(crate) fn missing_count(&self, identity: &str, after: u64, until: u64) -> u64 {
         let there = self.host(identity).map_or(0, |host| {
             let own = &self.by_host[usize::from(host)];
             let up_to = |count: u64| own.partition_point(|it| self.own(*it) <= count);
@@ -195,14 +195,14 @@ impl<'a> History<'a> {
 
     /// Whether one record happened before another: Lamport's order.
     #[must_use]
-    pub fn before(&self, one: u32, other: u32) -> bool {
+    pub(crate) fn before(&self, one: u32, other: u32) -> bool {
         let (host, rank) = self.place(one);
         one != other && rank <= self.known(other, host)
     }
 
     /// Returns the first record at which a host's own clock component fails to increase.
     #[must_use]
-    pub fn out_of_order(&self) -> Option<u32> {
+    pub(crate) fn out_of_order(&self) -> Option<u32> {
         self.out_of_order
     }
 
@@ -210,7 +210,7 @@ impl<'a> History<'a> {
     ///
     /// # Errors
     /// [`Cycle`] if no such order exists.
-    pub fn causal_order(&self) -> Result<Vec<u32>, Cycle> {
+    pub(crate) fn causal_order(&self) -> Result<Vec<u32>, Cycle> {
         let (order, cycle) = self.sort();
         cycle.map_or(Ok(order), Err)
     }

@@ -13,7 +13,7 @@
 pub mod action;
 pub mod clock;
 pub mod convert;
-pub mod history;
+mod history;
 pub mod perfetto;
 pub mod record;
 pub mod rules;

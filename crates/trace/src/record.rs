@@ -31,7 +31,7 @@ pub struct Log {
     /// The records.
     pub records: Vec<Record>,
     /// The 1-based line on which each record starts.
-    pub lines: Vec<u64>,
+    pub(crate) lines: Vec<u64>,
     /// Whether the last line was incomplete, because the writer was interrupted. That line is
     /// omitted.
     pub cut_short: bool,
@@ -42,11 +42,11 @@ pub struct Log {
 #[error("line {line}, column {column}: {what}")]
 pub struct LogError {
     /// The 1-based line.
-    pub line: u64,
+    pub(crate) line: u64,
     /// The 1-based column, in bytes.
-    pub column: u64,
+    pub(crate) column: u64,
     /// The error message.
-    pub what: String,
+    pub(crate) what: String,
 }
 
 /// A line of `trace_output.log`, with the field order of KVRaft (Go).

@@ -29,7 +29,7 @@ pub const HEADER: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
 pub const WINDOW_EVENTS_MAX: usize = 5_000;
 
 /// Writes one record in ShiViz format, including both newlines.
-pub fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: &Record) {
+fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: &Record) {
     let Record { trace_id, tag, body, .. } = record;
     // Writing to a string cannot fail.
     let _ = match tag.as_ref() {

@@ -16,15 +16,14 @@ use crate::{
 #[error("line {line}: {what}")]
 pub struct Problem {
     /// The line on which the record starts.
-    pub line: u64,
+    pub(crate) line: u64,
     /// The kind of problem.
-    pub what: Fault,
+    pub(crate) what: Fault,
 }
 
 /// The kind of a clock problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the error message describes the fields")]
-pub enum Fault {
+pub(crate) enum Fault {
     /// The node is missing from its own clock.
     #[error("{host} is missing from its own clock")]
     NotInOwn { host: String },

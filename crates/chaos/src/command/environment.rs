@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use tokio::process::Command;
 
 /// The text in a command's arguments that is replaced with the comma-separated endpoints.
-pub const ENDPOINTS_PLACEHOLDER: &str = "{endpoints}";
+pub(crate) const ENDPOINTS_PLACEHOLDER: &str = "{endpoints}";
 const URLS_PLACEHOLDER: &str = "{urls}";
 const REPLICA_PLACEHOLDER: &str = "{replica}";
 

@@ -20,9 +20,9 @@ use crate::witness::{Place, Role};
 #[error("line {line_number}: {reason}")]
 pub struct HistoryError {
     /// The line number, starting at 1.
-    pub line_number: usize,
+    pub(crate) line_number: usize,
     /// The reason why the line is invalid.
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 impl History {

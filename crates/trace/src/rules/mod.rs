@@ -36,9 +36,9 @@ pub struct Rule {
     /// A one-sentence description.
     pub says: &'static str,
     /// The rule applies only to traces that contain all of these actions.
-    pub needs: &'static [&'static str],
+    needs: &'static [&'static str],
     /// The rule does not apply to traces that contain this action.
-    pub unless: Option<&'static str>,
+    unless: Option<&'static str>,
     /// Whether the rule's findings rest on the absence of a record or a causal link.
     needs_whole_trace: bool,
     judge: fn(&Facts<'_>, &mut Vec<Finding>),
@@ -51,15 +51,15 @@ const PARTIAL_TRACE: &str =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The lines of the records that together violate the rule.
-    pub lines: Vec<u64>,
+    pub(crate) lines: Vec<u64>,
     /// A description of the violation.
-    pub what: String,
+    pub(crate) what: String,
     /// The nodes with lost records that could explain the apparent violation, each with its number
     /// of lost records.
-    pub missing: Vec<(String, u64)>,
+    pub(crate) missing: Vec<(String, u64)>,
     /// An explanation of how events outside the trace could account for this finding, if they
     /// could.
-    pub doubt: Option<&'static str>,
+    doubt: Option<&'static str>,
 }
 
 /// The result of checking a trace against a rule.
@@ -116,7 +116,7 @@ impl fmt::Display for Finding {
 }
 
 /// All rules.
-pub const RULES: [Rule; 10] = [
+const RULES: [Rule; 10] = [
     terms::ONE_LEADER_PER_TERM,
     terms::TERM_MONOTONIC,
     terms::COMMIT_MONOTONIC,

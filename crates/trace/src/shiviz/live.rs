@@ -67,7 +67,7 @@ struct Waiting {
 
 impl LiveLog {
     /// The number of ticks for which a record waits for its causes.
-    pub const WAIT_TICKS_MAX: u64 = 5;
+    const WAIT_TICKS_MAX: u64 = 5;
 
     /// Creates an empty log. `omits_tokens` leaves out the [token records](Record::is_token).
     #[must_use]
