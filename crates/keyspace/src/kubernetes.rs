@@ -1,4 +1,4 @@
-//! Shows the protobuf values that Kubernetes stores as YAML, and reads the [`Facts`] that a revert
+//! Shows the protobuf values that Kubernetes stores as YAML, and reads the `Facts` that a revert
 //! needs.
 //!
 //! A value is the bytes `k8s\0` and an envelope, which holds the object's API version, its kind and
@@ -15,7 +15,7 @@ mod tests;
 mod wire;
 mod yaml;
 
-pub use self::{
+pub(crate) use self::{
     facts::{Address, Facts, Owner, encryption_key},
     location::{DEFINITIONS, Location, NAMESPACES, SERVICES},
 };

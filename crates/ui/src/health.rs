@@ -25,9 +25,13 @@ mod tests;
 pub use self::{
     examiner::{ConnectionFlags, Examiner},
     local::LocalCluster,
-    metrics::{Histogram, Metrics, Series},
+    metrics::Metrics,
     observation::Observation,
-    report::{Finding, Kind, Latency, Report, Severity, format_latency},
+    report::{Finding, Kind, Latency, Report, format_latency},
     scraper::{Scraper, uses_tls},
     split::EndpointGroup,
+};
+pub(crate) use self::{
+    metrics::{Histogram, Series},
+    report::Severity,
 };

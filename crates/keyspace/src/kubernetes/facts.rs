@@ -12,7 +12,7 @@ const ENCRYPTION_SIZE_BYTES_MAX: usize = 512;
 
 /// A stored object. If it is encrypted, all its fields appear empty.
 #[derive(Debug)]
-pub struct Facts {
+pub(crate) struct Facts {
     location: Location,
     fields: Value,
 }
@@ -20,18 +20,18 @@ pub struct Facts {
 /// A reference to an object whose deletion makes Kubernetes delete its dependents.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Owner<'a> {
+pub(crate) struct Owner<'a> {
     /// As in [`Location::resource`].
-    pub resource: String,
+    pub(crate) resource: String,
     /// The owner's name.
-    pub name: &'a str,
+    pub(crate) name: &'a str,
     /// Empty if any object of that name will do.
-    pub uid: &'a str,
+    pub(crate) uid: &'a str,
 }
 
 /// The provider and the name of the key that encrypted a value, such as `aescbc:v1:key1`.
 #[must_use]
-pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
+pub(crate) fn encryption_key(value: &[u8]) -> Option<&[u8]> {
     let rest = value.strip_prefix(ENCRYPTED)?;
     let start = rest.iter().take(ENCRYPTION_SIZE_BYTES_MAX);
     let (end, _) = start.enumerate().filter(|(_, byte)| **byte == b':').nth(2)?;
@@ -41,7 +41,7 @@ pub fn encryption_key(value: &[u8]) -> Option<&[u8]> {
 impl Facts {
     /// Returns `None` unless the value is an object, and the key is where Kubernetes would store it.
     #[must_use]
-    pub fn read(key: &[u8], value: &[u8]) -> Option<Self> {
+    pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Self> {
         let location = Location::candidates(key).next()?;
         if encryption_key(value).is_some() {
             return Some(Self { location, fields: Value::Null });
@@ -59,25 +59,25 @@ impl Facts {
 
     /// The parts of the key.
     #[must_use]
-    pub fn location(&self) -> &Location {
+    pub(crate) fn location(&self) -> &Location {
         &self.location
     }
 
     /// Whether the fields are unknown.
     #[must_use]
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         self.fields.is_null()
     }
 
     /// The text at a JSON pointer such as `/metadata/uid`, or else the empty text.
     #[must_use]
-    pub fn text(&self, pointer: &str) -> &str {
+    pub(crate) fn text(&self, pointer: &str) -> &str {
         self.fields.pointer(pointer).map_or("", text)
     }
 
     /// Whether there is a field at a JSON pointer.
     #[must_use]
-    pub fn has(&self, pointer: &str) -> bool {
+    pub(crate) fn has(&self, pointer: &str) -> bool {
         self.fields.pointer(pointer).is_some()
     }
 
@@ -87,13 +87,13 @@ impl Facts {
 
     /// Whether the object's deletion has begun.
     #[must_use]
-    pub fn is_terminating(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         !self.text("/metadata/deletionTimestamp").is_empty()
     }
 
     /// The owner references. The garbage collector deletes the object if all owners are gone.
     #[must_use]
-    pub fn owners(&self) -> Vec<Owner<'_>> {
+    pub(crate) fn owners(&self) -> Vec<Owner<'_>> {
         let owners = self.list("/metadata/ownerReferences").map(|it| Owner {
             resource: resource_of(text(&it["apiVersion"]), text(&it["kind"])),
             name: text(&it["name"]),
@@ -105,7 +105,7 @@ impl Facts {
     /// The Node of a Pod, or the service account of a token. If it is gone, Kubernetes deletes
     /// the Pod or the token, even without an owner reference.
     #[must_use]
-    pub fn holder(&self) -> Option<Owner<'_>> {
+    pub(crate) fn holder(&self) -> Option<Owner<'_>> {
         let account =
             |it| self.text(&format!("/metadata/annotations/kubernetes.io~1service-account.{it}"));
         let (resource, name, uid) = match &*self.location.resource {
@@ -120,13 +120,13 @@ impl Facts {
 
     /// Whether one of the owners manages the object.
     #[must_use]
-    pub fn has_controller(&self) -> bool {
+    pub(crate) fn has_controller(&self) -> bool {
         self.list("/metadata/ownerReferences").any(|it| it["controller"] == true)
     }
 
     /// Whether Kubernetes derives the object from others, and would delete a second copy.
     #[must_use]
-    pub fn is_derived(&self) -> bool {
+    pub(crate) fn is_derived(&self) -> bool {
         let label = |name| self.text(&format!("/metadata/labels/{name}"));
         match &*self.location.resource {
             "pods" if matches!(self.text("/status/phase"), "Succeeded" | "Failed") => false,
@@ -141,7 +141,7 @@ impl Facts {
 
     /// The Unix time at which a Job completed or failed.
     #[must_use]
-    pub fn finished_at(&self) -> Option<i64> {
+    pub(crate) fn finished_at(&self) -> Option<i64> {
         let end = self.list("/status/conditions").find(|it| {
             matches!(text(&it["type"]), "Complete" | "Failed") && it["status"] == "True"
         })?;
@@ -151,13 +151,13 @@ impl Facts {
 
     /// The Unix time at which Kubernetes deletes a finished Job.
     #[must_use]
-    pub fn expires_at(&self) -> Option<i64> {
+    pub(crate) fn expires_at(&self) -> Option<i64> {
         self.finished_at()?.checked_add(self.fields["spec"]["ttlSecondsAfterFinished"].as_i64()?)
     }
 
     /// The cluster IPs and node ports of a Service, which no other Service may have.
     #[must_use]
-    pub fn addresses(&self) -> Vec<Address> {
+    pub(crate) fn addresses(&self) -> Vec<Address> {
         if self.location.resource != SERVICES {
             return Vec::new();
         }
@@ -170,7 +170,7 @@ impl Facts {
 
     /// The versions that a custom resource definition lists.
     #[must_use]
-    pub fn defined_versions(&self) -> Vec<String> {
+    pub(crate) fn defined_versions(&self) -> Vec<String> {
         self.list("/spec/versions").map(|version| text(&version["name"]).to_owned()).collect()
     }
 }
@@ -178,7 +178,7 @@ impl Facts {
 /// An address that Kubernetes allocates to a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Address {
+pub(crate) enum Address {
     /// A cluster IP.
     Ip(std::net::IpAddr),
     /// A port on all nodes.

@@ -4,13 +4,13 @@
 //! group unless the kind is built in.
 
 /// The resource of Namespaces.
-pub const NAMESPACES: &str = "namespaces";
+pub(crate) const NAMESPACES: &str = "namespaces";
 
 /// The resource of Services.
-pub const SERVICES: &str = "services/specs";
+pub(crate) const SERVICES: &str = "services/specs";
 
 /// The resource of `CustomResourceDefinition` objects.
-pub const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(crate) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
 /// Names have at most 253 bytes, so a longer key is not that of an object.
 const KEY_SIZE_BYTES_MAX: usize = 1024;
@@ -18,20 +18,20 @@ const KEY_SIZE_BYTES_MAX: usize = 1024;
 /// The parts of an object's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Location {
+pub(crate) struct Location {
     /// The prefix of all keys, such as `/registry/`.
-    pub root: String,
+    pub(crate) root: String,
     /// The folder of the kind, such as `pods` or `example.com/widgets`.
-    pub resource: String,
+    pub(crate) resource: String,
     /// Empty for a cluster-scoped object.
-    pub namespace: String,
+    pub(crate) namespace: String,
     /// The object's name.
-    pub name: String,
+    pub(crate) name: String,
 }
 
 impl Location {
     /// The ways to split a key, with the shortest root first.
-    pub fn candidates(key: &[u8]) -> impl Iterator<Item = Self> + '_ {
+    pub(crate) fn candidates(key: &[u8]) -> impl Iterator<Item = Self> + '_ {
         let is_usable =
             |key: &&str| key.len() <= KEY_SIZE_BYTES_MAX && !key.contains(char::is_control);
         let key = str::from_utf8(key).ok().filter(is_usable).unwrap_or_default();
@@ -53,31 +53,31 @@ impl Location {
 
     /// The prefix of all objects of a resource in this object's cluster.
     #[must_use]
-    pub fn folder(&self, resource: &str) -> String {
+    pub(crate) fn folder(&self, resource: &str) -> String {
         format!("{}{resource}/", self.root)
     }
 
     /// The key of an object that has no namespace.
     #[must_use]
-    pub fn global_key(&self, resource: &str, name: &str) -> String {
+    pub(crate) fn global_key(&self, resource: &str, name: &str) -> String {
         self.folder(resource) + name
     }
 
     /// The key of an object in this object's namespace.
     #[must_use]
-    pub fn local_key(&self, resource: &str, name: &str) -> String {
+    pub(crate) fn local_key(&self, resource: &str, name: &str) -> String {
         format!("{}{}/{name}", self.folder(resource), self.namespace)
     }
 
     /// Whether this is that Namespace, or an object in it.
     #[must_use]
-    pub fn belongs_to(&self, namespace: &str) -> bool {
+    pub(crate) fn belongs_to(&self, namespace: &str) -> bool {
         self.namespace == namespace || (self.resource == NAMESPACES && self.name == namespace)
     }
 
     /// The key of the definition of `resource`, if that is a custom resource.
     #[must_use]
-    pub fn definition_key(&self, resource: &str) -> Option<String> {
+    pub(crate) fn definition_key(&self, resource: &str) -> Option<String> {
         let (group, plural) = resource.split_once('/')?;
         let is_built_in =
             ["services", "apiextensions.k8s.io", "apiregistration.k8s.io"].contains(&group);
@@ -86,7 +86,7 @@ impl Location {
 
     /// The prefix of the objects that this object defines, if it is a definition.
     #[must_use]
-    pub fn defined_folder(&self) -> Option<String> {
+    pub(crate) fn defined_folder(&self) -> Option<String> {
         if self.resource != DEFINITIONS {
             return None;
         }

@@ -13,9 +13,9 @@ const BASE_PORT_DEFAULT: u16 = 2379;
 #[non_exhaustive]
 pub struct LocalCluster {
     /// The port that selects it in commands.
-    pub base_port: u16,
+    pub(crate) base_port: u16,
     /// The state of its servers.
-    pub status: ClusterStatus,
+    pub(crate) status: ClusterStatus,
 }
 
 impl LocalCluster {

@@ -16,22 +16,22 @@ pub struct Metrics {
 
 /// One line of a metric.
 #[derive(Clone, Debug)]
-pub struct Series {
+pub(crate) struct Series {
     /// The text after the opening brace.
     labels: String,
     /// Always finite.
-    pub value: f64,
+    pub(crate) value: f64,
 }
 
 /// Cumulative counts by upper bound.
 // The key is the bound's bits, which sort like positive floats.
 #[derive(Clone, Debug, Default)]
-pub struct Histogram(BTreeMap<u64, f64>);
+pub(crate) struct Histogram(BTreeMap<u64, f64>);
 
 impl Metrics {
     /// Skips lines that it does not understand.
     #[must_use]
-    pub fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let mut metrics = Self::default();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else { continue };
@@ -45,24 +45,24 @@ impl Metrics {
     }
 
     /// All series of a metric.
-    pub fn series(&self, name: &str) -> impl Iterator<Item = &Series> + use<'_> {
+    pub(crate) fn series(&self, name: &str) -> impl Iterator<Item = &Series> + use<'_> {
         self.series.get(name).into_iter().flatten()
     }
 
     /// The sum of a metric over its labels, or `None` if it has no series.
     #[must_use]
-    pub fn sum(&self, name: &str) -> Option<f64> {
+    pub(crate) fn sum(&self, name: &str) -> Option<f64> {
         self.series(name).map(|series| series.value).reduce(|sum, value| sum + value)
     }
 
     /// The value of the series in which `label` is `value`.
     #[must_use]
-    pub fn find(&self, name: &str, label: &str, value: &str) -> Option<f64> {
+    pub(crate) fn find(&self, name: &str, label: &str, value: &str) -> Option<f64> {
         self.series(name).find(|it| it.label(label) == Some(value)).map(|it| it.value)
     }
 
     /// The sum of the selected series of a histogram.
-    pub fn histogram(&self, name: &str, is_selected: impl Fn(&Series) -> bool) -> Histogram {
+    pub(crate) fn histogram(&self, name: &str, is_selected: impl Fn(&Series) -> bool) -> Histogram {
         let mut histogram = Histogram::default();
         for series in self.series(&format!("{name}_bucket")).filter(|it| is_selected(it)) {
             if let Some(bound) = series.label("le").and_then(|bound| bound.parse::<f64>().ok()) {
@@ -76,7 +76,7 @@ impl Metrics {
 impl Series {
     /// The value of a label, with its escapes.
     #[must_use]
-    pub fn label(&self, name: &str) -> Option<&str> {
+    pub(crate) fn label(&self, name: &str) -> Option<&str> {
         let mut rest = self.labels.as_str();
         loop {
             let (label, quoted) = rest.trim_start_matches(',').split_once("=\"")?;
@@ -97,7 +97,7 @@ impl Series {
 
 impl Histogram {
     /// Adds the increase between two readings.
-    pub fn add_increase(&mut self, before: &Self, now: &Self) {
+    pub(crate) fn add_increase(&mut self, before: &Self, now: &Self) {
         for (bound, count) in &now.0 {
             *self.0.entry(*bound).or_default() += count - before.0.get(bound).unwrap_or(&0.0);
         }
@@ -105,13 +105,13 @@ impl Histogram {
 
     /// The number of observations.
     #[must_use]
-    pub fn count(&self) -> f64 {
+    pub(crate) fn count(&self) -> f64 {
         self.0.values().next_back().copied().unwrap_or(0.0)
     }
 
     /// A quantile such as 0.99, interpolated within its bucket as in Prometheus. `None` if empty.
     #[must_use]
-    pub fn quantile(&self, share: f64) -> Option<f64> {
+    pub(crate) fn quantile(&self, share: f64) -> Option<f64> {
         let rank = Some(self.count() * share).filter(|rank| *rank > 0.0)?;
         // The lower bound of the current bucket, and the number of observations up to it.
         let mut low = 0.0;

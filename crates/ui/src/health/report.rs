@@ -43,24 +43,24 @@ pub struct Finding {
     /// The rule that applies.
     pub kind: Kind,
     /// The urgency.
-    pub severity: Severity,
+    pub(crate) severity: Severity,
     /// The names of the members at fault. Empty for a problem of the whole cluster.
-    pub members: Vec<String>,
+    pub(crate) members: Vec<String>,
     /// The ids of these members, in hexadecimal.
-    pub member_ids: Vec<String>,
+    member_ids: Vec<String>,
     /// The problem, with its measurements.
-    pub cause: String,
+    pub(crate) cause: String,
     /// The remedy, which introduces `command`.
-    pub advice: String,
+    pub(crate) advice: String,
     /// The next command to run.
-    pub command: String,
+    pub(crate) command: String,
 }
 
 /// The urgency of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
-pub enum Severity {
+pub(crate) enum Severity {
     /// Requests fail, or data is at risk.
     Critical,
     /// The cluster serves requests, but needs attention.
@@ -114,7 +114,7 @@ pub enum Kind {
 impl Kind {
     /// The name in all output, and in the label `finding` of the alert rules.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::SeparateClusters => "separate-clusters",
             Self::NoQuorum => "no-quorum",
