@@ -54,17 +54,6 @@ impl Model for StoreModel {
 }
 
 impl StoreState {
-    /// The current revision; initially 1.
-    #[must_use]
-    pub(crate) fn revision(&self) -> i64 {
-        self.revision
-    }
-
-    /// All keys, in order.
-    pub(crate) fn shown(&self) -> impl ExactSizeIterator<Item = &Shown> {
-        self.keys.values()
-    }
-
     /// Executes an operation and returns the expected response.
     pub(crate) fn execute(&mut self, operation: &Operation) -> Seen {
         let (succeeded, actions) = match operation {

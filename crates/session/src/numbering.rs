@@ -42,6 +42,7 @@ impl Numbering {
         self.last
     }
 
+    #[cfg(test)]
     pub(crate) fn pending_count(&self) -> usize {
         self.pending.len()
     }

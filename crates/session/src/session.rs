@@ -203,7 +203,7 @@ impl Session {
     }
 
     /// The number of pending operations that have a sequence number.
-    #[must_use]
+    #[cfg(test)]
     pub(crate) fn pending_count(&self) -> usize {
         self.numbering.as_ref().map_or(0, Numbering::pending_count)
     }

@@ -35,9 +35,9 @@ fn shown(key: &'static str, value: &'static str, numbers: [i64; 3]) -> Shown {
 
 fn one(state: &mut StoreState, action: Action) -> (i64, Answer) {
     let seen = state.execute(&Operation::One(action));
-    assert_eq!(state.revision(), seen.revision);
+    assert_eq!(state.revision, seen.revision);
     let all = state.execute(&Operation::One(range("", Some("~"))));
-    assert_eq!(all.answers, [Answer::Range(state.shown().cloned().collect())]);
+    assert_eq!(all.answers, [Answer::Range(state.keys.values().cloned().collect())]);
     (seen.revision, seen.answers.into_iter().next().unwrap())
 }
 
