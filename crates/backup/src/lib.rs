@@ -51,7 +51,7 @@ pub use start_revision::{
 };
 pub use stopped::{Exported, export, stored_version};
 pub use verify::{verify, verify_with_progress, verify_without_hash};
-pub use write::{BackupMembers, member_url, stream_backup, write_backup};
+pub use write::{BackupMembers, stream_backup, write_backup};
 
 use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
 use kvraft_kv::StateError;

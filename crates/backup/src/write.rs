@@ -5,7 +5,8 @@
 use std::{cell::Cell, collections::BTreeSet, ops::ControlFlow};
 
 use kvraft_base::{
-    Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, MemberId, Members, Records, TableId,
+    Address, Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, MemberId, Members, Records,
+    TableId,
 };
 use kvraft_kv::{Alarm, AlarmKind, LeaseTime, StateHeader, read_alarms, read_lease_row};
 use kvraft_store::TableView;
@@ -209,19 +210,13 @@ struct Member<'a> {
     client_urls: Vec<String>,
 }
 
-/// The URL of a member's address. `scheme` is added unless the address already has one.
-#[must_use]
-pub fn member_url(scheme: &str, address: &str) -> String {
-    if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
-}
-
 fn write_members(
     writer: &mut BoltWriter<'_>,
     about: &BackupMembers,
     effective: &Members,
 ) -> Result<(), DiskError> {
     let urls = |scheme: &str, addresses: &[String]| {
-        addresses.iter().map(|address| member_url(scheme, address)).collect()
+        addresses.iter().map(|address| Address::new(address).to_url(scheme)).collect()
     };
     let mut rows: Vec<(String, Vec<u8>)> = Vec::new();
     for id in effective.ids() {

@@ -9,6 +9,7 @@
 //!
 //! The crate deliberately contains no protocol and no file format.
 
+mod address;
 pub mod blank;
 mod checksum;
 mod codec;
@@ -25,6 +26,7 @@ mod time;
 pub mod units;
 mod varint;
 
+pub use address::{Address, without_credentials, without_scheme};
 pub use checksum::{checksum, checksum_append, checksum_seeded, find_flipped_bit};
 pub use codec::{DecodeError, Reader, Writer};
 pub use disk::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};

@@ -1,29 +1,18 @@
 //! The addresses that a server advertises to peers and clients.
 
-use std::net::IpAddr;
-
 use kvraft_server::{LISTEN_OFF, MemberConfig, ServerConfig, UnixUrl};
 
-/// Whether other machines cannot reach `address`: it is localhost, a loopback or unspecified IP
-/// address, or a Unix socket.
-#[must_use]
-pub fn is_local_address(address: &str) -> bool {
-    let is_unix = address.parse::<UnixUrl>().is_ok();
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    is_unix
-        || host == "localhost"
-        || address.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
-}
+use crate::Flags;
 
 /// Writes the advertised addresses into this server's entry of the member list.
-pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Option<String>) {
+pub(super) fn apply(mut config: ServerConfig, flags: &Flags) -> ServerConfig {
+    let peer = flags.advertise_peer.clone();
     let me = config.member;
     let listen = config.listen_client;
     // Strip the scheme if it matches this server's TLS setting. It is added back when members are
     // listed.
     let own_scheme = if config.client_tls.is_server_secure() { "https://" } else { "http://" };
-    let client = client.map(|urls| {
+    let client = flags.advertise_client.as_ref().map(|urls| {
         let urls = urls.split(',').map(|url| url.strip_prefix(own_scheme).unwrap_or(url));
         urls.collect::<Vec<_>>().join(",")
     });
@@ -36,7 +25,7 @@ pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Opt
             client: String::new(),
         });
     }
-    let Some(own) = config.members.iter_mut().find(|member| member.id == me) else { return };
+    let Some(own) = config.members.iter_mut().find(|member| member.id == me) else { return config };
     if own.peer == LISTEN_OFF.to_string() {
         let sockets = config.listen_peer_unix.iter().map(UnixUrl::to_string);
         own.peer = sockets.collect::<Vec<_>>().join(",");
@@ -46,4 +35,5 @@ pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Opt
     if own.client.is_empty() && !listen.ip().is_unspecified() && listen.port() != 0 {
         own.client = listen.to_string();
     }
+    config
 }

@@ -1,43 +1,72 @@
 //! Selects a server's [`StartPlan`], and checks that the server can carry it out.
 
 use anyhow::anyhow;
-use kvraft_server::{check_identity, check_machine, holds_etcd_data};
+use kvraft_base::id_text;
+use kvraft_server::{ServerConfig, StartError, check_identity, check_layout, holds_etcd_data};
 
 use crate::{
-    Bootstrap, Error, Origin, StartPlan, join,
+    Error, Origin, Resolved, StartPlan,
+    data_dir::{refuse_folder_above, refuse_folder_above_flat},
     plan::{Action, Directory, Fact, decide},
 };
 
-impl Bootstrap {
-    /// Runs the checks of a start, as `--check-config` does, and returns what the start would do.
-    /// It changes nothing, contacts no server, and reads neither the stored data nor a backup.
-    pub fn check(&self) -> Result<&'static StartPlan, Error> {
-        self.check_files()?;
-        let plan = self.checked_plan()?;
-        check_machine(&self.config, &self.options)?;
-        if self.origin == Origin::Cluster {
-            join::check_settings(&self.config, &self.file, &self.login)?;
+impl Resolved {
+    /// Checks that the data directory has the configured ids, or that it can be initialized.
+    /// Returns whether it has data. With `auto-rejoin`, damaged data is not an error.
+    pub fn check_data_dir(&self) -> Result<bool, Error> {
+        let ServerConfig { member, cluster, data_dir, options, .. } = &self.config;
+        check_layout(data_dir, options).map_err(|error| Error::in_data_dir(error, data_dir))?;
+        if holds_etcd_data(data_dir) {
+            return Ok(true);
         }
-        if plan.restores() {
-            let founder = self.as_initial_member()?;
-            founder.starter().check_restore()?;
+        let stored = kvraft_server::read_identity(data_dir);
+        if self.config.auto_rejoin && stored.as_ref().is_err_and(StartError::is_data_unusable) {
+            return Ok(true);
         }
-        Ok(plan)
+        let Some(stored) = stored.map_err(|error| Error::in_data_dir(error, data_dir))? else {
+            let checked = if options.member_directory {
+                refuse_folder_above_flat(data_dir)
+            } else {
+                refuse_folder_above(data_dir)
+            };
+            checked.map_err(Error::Settings)?;
+            if self.origin == Origin::Settings {
+                self.config.first_members()?;
+            }
+            return Ok(false);
+        };
+        if (stored.member, stored.cluster) == (*member, *cluster) {
+            return Ok(true);
+        }
+        let cause = if stored.cluster == *cluster {
+            "name or member"
+        } else if self.file.cluster.is_some() {
+            "cluster"
+        } else {
+            "cluster-token"
+        };
+        Err(Error::IdentityMismatch(format!(
+            "data directory {} belongs to member {} of cluster {}, but the settings specify member \
+             {} of cluster {}. Check data-dir and {cause}. If the directory is correct, you can \
+             also use its stored ids and members: leave out member, cluster, cluster-token and \
+             members, or the flags --member, --cluster-id, --initial-cluster-token and \
+             --initial-cluster",
+            data_dir.display(),
+            id_text(stored.member.0),
+            id_text(stored.cluster.0),
+            id_text(member.0),
+            id_text(cluster.0)
+        )))
     }
 
     /// Returns the plan, unless that is to refuse the start.
     pub(crate) fn checked_plan(&self) -> Result<&'static StartPlan, Error> {
-        if let Some(key) = self.options.first_reset_key(&self.given_options) {
-            return Err(Error::Settings(anyhow!(
-                "the settings have {key}, but the program has reset it in `Bootstrap::options`. \
-                 Change that field with `set` instead of assigning it, or remove the setting"
-            )));
-        }
+        let options = &self.config.options;
         for (key, is_set) in [
-            ("restore-at", !self.options.restore_at.is_empty()),
-            ("restore-revision", self.options.restore_revision.is_some()),
+            ("restore-at", !options.restore_at.is_empty()),
+            ("restore-revision", options.restore_revision.is_some()),
         ] {
-            if is_set && !self.options.restore_from.is_set() {
+            if is_set && !options.restore_from.is_set() {
                 let error = anyhow!("{key} needs restore-from: set that too, or remove {key}");
                 return Err(Error::Settings(error));
             }
@@ -71,51 +100,23 @@ impl Bootstrap {
             Directory::Empty
         };
         decide(directory, |fact| match fact {
-            Fact::RestoreFrom => self.options.restore_from.is_set(),
-            Fact::Force => self.options.force_new_cluster,
+            Fact::RestoreFrom => config.options.restore_from.is_set(),
+            Fact::Force => config.options.force_new_cluster,
             // `restore-from` is an explicit request, and never founds an empty cluster.
-            Fact::Join if self.overridden.is_some() && self.options.restore_from.is_set() => false,
+            Fact::Join if self.continues_join && config.options.restore_from.is_set() => false,
             Fact::Join => self.origin == Origin::Cluster,
             Fact::Coordinator => matches!(self.origin, Origin::Coordinator(_)),
             Fact::AutoRejoin => config.auto_rejoin,
             // The list was resolved for the join. A restore checks the given one.
-            Fact::Listed if self.overridden.is_some() => true,
+            Fact::Listed if self.continues_join => true,
             Fact::Listed => config.members.iter().any(|member| member.id == config.member),
             // The resolved list of a joining server has placeholders.
             Fact::ListedWithOthers if self.origin == Origin::Cluster => {
-                self.is_listed_with_others()
+                let listed = &self.file.members;
+                listed.len() > 1 && listed.iter().any(|member| self.file.is_own(member))
             }
             Fact::ListedWithOthers => config.members.len() > 1,
             Fact::Peers => self.starter().has_peer_settings(),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kvraft_server::{ConfigFile, ServerOptions};
-
-    use super::*;
-
-    #[test]
-    fn replacing_the_options_of_the_settings_fails_the_start() {
-        let directory = tempfile::tempdir().unwrap();
-        let settings = r#"
-            name = "a"
-            data-dir = "data"
-            listen-client = "127.0.0.1:4379"
-            listen-peer = "127.0.0.1:4380"
-            members = [{ id = 1, name = "a", peer = "127.0.0.1:4380" }]
-            audit-log = "stderr"
-        "#;
-        let mut file = ConfigFile::parse(settings).unwrap();
-        file.data_dir = directory.path().join("data");
-        let mut bootstrap = Bootstrap::new(file).unwrap();
-        bootstrap.options.set("memory-limit", "1GiB").unwrap();
-        bootstrap.checked_plan().unwrap();
-
-        bootstrap.options = ServerOptions::default();
-        let error = bootstrap.checked_plan().map(drop).unwrap_err();
-        assert!(format!("{error:#}").contains("the settings have audit-log"), "{error:#}");
     }
 }

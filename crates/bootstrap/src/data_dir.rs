@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_server::is_data_directory;
 
 const DEPTH_MAX: u32 = 2;
 
@@ -78,12 +79,6 @@ fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
             search(&path, depth - 1, found);
         }
     }
-}
-
-/// Whether `folder` is a data directory, even a corrupt one. Opening it reports the corruption.
-#[must_use]
-pub fn is_data_directory(folder: &Path) -> bool {
-    !matches!(kvraft_server::read_identity(folder), Ok(None))
 }
 
 #[cfg(test)]

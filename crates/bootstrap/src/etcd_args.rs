@@ -1,7 +1,7 @@
 //! Translates etcd's flags, environment variables and configuration file.
 //!
 //! Existing manifests and unit files can run `kvraft etcd …`, or a link named `etcd`. Each setting
-//! is translated to a flag of `kvraft server`.
+//! is translated to one of `kvraft server`.
 //!
 //! Invariant: no setting is silently ignored. Settings without effect are reported once, and
 //! unsupported ones are rejected.
@@ -15,17 +15,24 @@ mod values;
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
-use kvraft_server::{Setting, SettingKind, TlsSettings, UnixUrl, parse_size_or_off};
+use kvraft_base::{
+    Address,
+    limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING},
+};
+use kvraft_server::{
+    ConfigFile, LISTEN_OFF, LogFormat, MemberEntry, Retention, Setting, SettingKind, TlsSettings,
+};
 use kvraft_store::Identity;
 
 use self::{
     flags::{Handling, accumulates, classify, is_known, is_switch, switch},
-    values::{duration, list},
+    values::{duration, list, members},
 };
+use crate::Flags;
 
-/// The client port assumed for a server of which only the peer address is known.
+/// The default client port, also assumed for a server of which only the peer address is known.
 const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
 
 /// The minimum interval of watch progress notifications, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -33,15 +40,30 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Flags of `kvraft server` that etcd does not have.
 const KVRAFT_FLAGS: [&str; 2] = ["check-config", "print-config"];
 
-/// The flags for `kvraft server`, and notes for the operator.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// The settings for `kvraft server`, and notes for the operator.
+#[derive(Debug, PartialEq, Eq)]
 pub struct Translated {
-    /// The arguments of `kvraft server`.
-    pub flags: Vec<String>,
+    /// The settings.
+    pub file: ConfigFile,
+    /// The ids and advertised addresses that were given, and `--print-config`.
+    pub flags: Flags,
+    /// Whether `--check-config` was given.
+    pub is_check_only: bool,
     /// Warnings about settings that are ignored or adjusted.
     pub notes: Vec<String>,
-    /// Settings that prevent a start. They are missing from `flags`.
+    /// Settings that prevent a start. They are missing from `file`.
     pub problems: Vec<String>,
+}
+
+impl Default for Translated {
+    fn default() -> Self {
+        let [client, peer] = [CLIENT_PORT, PEER_PORT].map(|port| ([127, 0, 0, 1], port).into());
+        let mut file = ConfigFile { member: None, ..ConfigFile::alone(".".into(), client, peer) };
+        file.options.member_directory = true;
+        file.options.founds_with_majority = true;
+        let flags = Flags { uses_defaults: true, is_from_etcd: true, ..Flags::default() };
+        Self { file, flags, is_check_only: false, notes: Vec::new(), problems: Vec::new() }
+    }
 }
 
 /// A setting's value. `label` names the flag, variable or file key that set it, for messages.
@@ -77,13 +99,13 @@ pub fn translate(
 ) -> Result<Translated> {
     let mut out = Translated::default();
     let mut given = variables(environment, &mut out.notes);
-    root_password(&mut given, &mut out.flags);
+    root_password(&mut given, &mut out.file)?;
     given.extend(read_flags(arguments, &mut out.problems)?);
-    for ours in KVRAFT_FLAGS {
-        if given.remove(ours).is_some_and(|given| switch(&given.value) == "true") {
-            out.flags.push(format!("--{ours}"));
-        }
-    }
+    let is_set = |name| given.remove(name).is_some_and(|given| switch(&given.value) == "true");
+    let [is_check_only, is_print_only] = KVRAFT_FLAGS.map(is_set);
+    ensure!(!(is_check_only && is_print_only), "--check-config cannot be used with --print-config");
+    out.is_check_only = is_check_only;
+    out.flags.is_print_only = is_print_only;
     if let Some(path) = given.remove("config-file").filter(|path| !path.value.is_empty()) {
         let ignored: Vec<_> = given.into_values().map(|given| given.label).collect();
         if !ignored.is_empty() {
@@ -102,7 +124,7 @@ pub fn translate(
     translation.addresses();
     translation.attempt(Translation::cluster);
     translation.timing();
-    translation.logging();
+    translation.attempt(Translation::logging);
     translation.attempt(Translation::compaction);
     translation.attempt(Translation::corruption_check);
     translation.settings();
@@ -135,14 +157,14 @@ fn variables(
 
 /// Translates the variables of Bitnami's image, which also apply with a configuration file. The
 /// server reads the password itself, so that it is in no flag or setting.
-fn root_password(variables: &mut Settings, flags: &mut Vec<String>) {
+fn root_password(variables: &mut Settings, file: &mut ConfigFile) -> Result<()> {
     let mut take = |name| variables.remove(name).filter(|given| !given.value.is_empty());
     let (key, value) = match (take("root-password-file"), take("root-password")) {
         (Some(file), _) => ("root-password-file", file.value),
         (None, Some(password)) => ("root-password-variable", password.label),
-        (None, None) => return,
+        (None, None) => return Ok(()),
     };
-    flags.extend(["--set".to_owned(), format!("{key}={}", toml::Value::from(value))]);
+    Ok(file.options.set(key, &value)?)
 }
 
 fn read_flags(
@@ -209,10 +231,6 @@ impl Translation {
         self.given.remove(name).filter(|given| !given.value.is_empty())
     }
 
-    fn add(&mut self, flag: &str, value: impl Into<String>) {
-        self.out.flags.extend([format!("--{flag}"), value.into()]);
-    }
-
     /// Whether a flag is set to something other than empty or false.
     fn has(&self, name: &str) -> bool {
         self.given.get(name).is_some_and(|given| !matches!(given.value.as_str(), "" | "false"))
@@ -232,7 +250,7 @@ impl Translation {
     /// clients. Normally this is a warning. With `--check-config` on a server that has no data yet,
     /// it is an error, so that the operator notices it before migrating.
     fn fail_check(&mut self, text: String) {
-        if self.identity.is_none() && self.out.flags.iter().any(|flag| flag == "--check-config") {
+        if self.identity.is_none() && self.out.is_check_only {
             self.out.problems.push(text);
         } else {
             self.out.notes.push(text);
@@ -249,12 +267,14 @@ impl Translation {
         if let Some(given) = given {
             self.check_default_folder(&given);
         }
-        self.add("name", name);
-        self.add("data-dir", data_dir);
+        self.out.file.members[0].name.clone_from(&name);
+        self.out.file.name = Some(name);
+        self.out.file.data_dir = data_dir.into();
         if self.has_etcd_data
             && let Some(wal_dir) = self.take("wal-dir")
         {
-            self.add("set", format!("etcd-wal-dir={}", toml::Value::from(wal_dir.value)));
+            let set = self.out.file.options.set("etcd-wal-dir", &wal_dir.value);
+            self.record(set.map_err(Into::into));
         }
     }
 
@@ -271,7 +291,7 @@ impl Translation {
             found.display()
         );
         let joins = self.given.get("initial-cluster-state").is_some_and(|it| it.value != "new");
-        if joins || self.has_etcd_data || crate::data_dir::is_data_directory(data_dir) {
+        if joins || self.has_etcd_data || kvraft_server::is_data_directory(data_dir) {
             self.out.notes.push(text);
         } else {
             self.out.problems.push(format!("refusing to create an empty cluster: {text}"));
@@ -292,114 +312,102 @@ impl Translation {
     }
 
     fn cluster(&mut self) -> Result<()> {
-        let named = self.take("initial-cluster-token").map(|token| token.value);
-        let token = named.clone().unwrap_or_else(|| "etcd-cluster".to_owned());
-        let members = self.take_list("initial-cluster");
+        let file = &mut self.out.file;
+        if file.listen_peer != LISTEN_OFF {
+            file.members[0].peer = file.listen_peer.to_string();
+        }
+        // A joining server compares a named token with its cluster's.
+        self.out.file.cluster_token = self.take("initial-cluster-token").map(|token| token.value);
+        let listed = self.take_list("initial-cluster");
         let state = self.take("initial-cluster-state");
         if let Some(identity) = self.identity.clone() {
-            if state.is_some_and(|state| state.value == "existing") {
-                self.add("set", "rejoin-if-added=true");
-            }
-            self.pass_on_token(named);
-            return members
-                .map_or(Ok(()), |members| self.add_fallback_addresses(&identity, token, &members));
+            self.out.file.options.rejoin_if_added = state.is_some_and(|it| it.value == "existing");
+            return listed.map_or(Ok(()), |listed| self.add_fallback_addresses(&identity, &listed));
         }
         if self.has_etcd_data {
-            self.add("initial-cluster-token", token);
-            let others = members.map(|members| self.others(&members, "")).transpose()?;
-            let peers: Vec<_> = others.into_iter().flatten().map(|(_, peers)| peers).collect();
-            if !peers.is_empty() {
-                self.add("join-peers", peers.join(","));
+            self.derive_ids();
+            if let Some(listed) = listed {
+                self.out.file.join_peers = peer_addresses(&self.others(&listed, "")?);
             }
             return Ok(());
         }
-        match (state.as_ref().map_or("new", |state| &state.value), members) {
-            ("new", members) => {
+        match (state.as_ref().map_or("new", |state| &state.value), listed) {
+            ("new", listed) => {
                 self.attempt(Self::refuse_lone_wal);
-                self.add("initial-cluster-token", token);
-                if let Some(members) = members {
-                    let members = grouped_members(&members)?;
-                    self.add("set", setting(&members));
+                self.derive_ids();
+                if let Some(listed) = listed {
+                    self.out.file.members = members(&listed)?;
                 }
+                Ok(())
             }
-            ("existing", Some(members)) => {
-                let others = self.others(&members, "")?;
-                if self.has("restore-from") {
-                    // The server restores as an initial member, and joins only a running cluster.
-                    self.add("initial-cluster-token", token);
-                    self.add("set", setting(&grouped_members(&members)?));
-                    if others.is_empty() {
-                        return Ok(());
-                    }
-                } else {
-                    self.pass_on_token(named);
-                }
-                if others.is_empty() {
-                    bail!("{} lists no other member to join", members.label);
-                }
-                let peers: Vec<_> = others.iter().flat_map(|(_, peers)| list(peers)).collect();
-                let hosts = peers.iter().filter_map(|address| match address.parse::<UnixUrl>() {
-                    Ok(_) => Some("localhost"),
-                    Err(_) => Some(address.rsplit_once(':')?.0),
-                });
-                let clients: Vec<_> = hosts.map(|host| format!("{host}:{CLIENT_PORT}")).collect();
-                self.add("join", clients.join(","));
-                self.add("join-peers", peers.join(","));
-            }
+            ("existing", Some(listed)) => self.join(&listed),
             ("existing", None) => bail!("--initial-cluster-state=existing needs --initial-cluster"),
             (other, _) => bail!("--initial-cluster-state must be new or existing, not '{other}'"),
         }
-        Ok(())
     }
 
-    /// Passes on a token that a joining server compares with its cluster's. Unlike the flag, the
-    /// key never overrides stored ids.
-    fn pass_on_token(&mut self, token: Option<String>) {
-        if let Some(token) = token {
-            self.add("set", format!("cluster-token={}", toml::Value::from(token)));
+    /// Derives the ids that are not given from the token, or else from etcd's default token.
+    fn derive_ids(&mut self) {
+        self.out.file.cluster_token.get_or_insert_with(|| "etcd-cluster".to_owned());
+        self.out.file.members[0].id = None;
+        self.out.flags.has_cluster = true;
+    }
+
+    fn join(&mut self, listed: &Given) -> Result<()> {
+        let peers = peer_addresses(&self.others(listed, "")?);
+        if self.has("restore-from") {
+            // The server restores as an initial member, and joins only a running cluster.
+            self.derive_ids();
+            self.out.file.members = members(listed)?;
+        } else {
+            ensure!(!peers.is_empty(), "{} lists no other member to join", listed.label);
         }
+        let client = |peer: &String| {
+            let host = Address::new(peer).host_and_port().map_or("localhost", |(host, _)| host);
+            format!("{host}:{CLIENT_PORT}")
+        };
+        self.out.file.join = peers.iter().map(client).collect();
+        self.out.file.join_peers = peers;
+        Ok(())
     }
 
     /// Returns the listed members except this server, which may be listed under its current name or
     /// its `earlier` one.
-    fn others(&self, given: &Given, earlier: &str) -> Result<Vec<(String, String)>> {
-        let mut members = grouped_members(given)?;
-        members.retain(|(name, _)| *name != self.name && name != earlier);
+    fn others(&self, listed: &Given, earlier: &str) -> Result<Vec<MemberEntry>> {
+        let mut members = members(listed)?;
+        members.retain(|member| member.name != self.name && member.name != earlier);
         Ok(members)
     }
 
     /// For a server that already has data, passes on the peer addresses from `--initial-cluster` as
     /// a fallback. If all stored addresses are out of date, the members can only find each other
     /// through these.
-    fn add_fallback_addresses(
-        &mut self,
-        identity: &Identity,
-        token: String,
-        members: &Given,
-    ) -> Result<()> {
+    fn add_fallback_addresses(&mut self, identity: &Identity, listed: &Given) -> Result<()> {
         let own = identity.members.info(identity.member);
-        let others = self.others(members, own.map_or("", |own| &own.name))?;
+        let others = self.others(listed, own.map_or("", |own| &own.name))?;
         if !others.is_empty() {
-            self.add("member", identity.member.0.to_string());
-            self.add("cluster-id", identity.cluster.0.to_string());
-            self.add("initial-cluster-token", token);
-            self.add("set", setting(&others));
+            self.derive_ids();
+            self.out.flags.member = Some(identity.member.0);
+            self.out.file.member = Some(identity.member.0);
+            self.out.file.cluster = Some(identity.cluster.0);
+            self.out.file.members = others;
         }
         Ok(())
     }
 
     fn timing(&mut self) {
-        for name in ["heartbeat-interval", "election-timeout"] {
-            if let Some(Given { value, label, .. }) = self.take(name) {
-                if value.parse::<u64>().is_err() {
-                    let problem =
-                        format!("{label} must be a number of milliseconds, not '{value}'");
-                    self.out.problems.push(problem);
-                } else {
-                    self.add(name, format!("{value}ms"));
-                }
-            }
+        if let Some(time) = self.take_millis("heartbeat-interval") {
+            self.out.file.heartbeat_interval = time;
         }
+        if let Some(time) = self.take_millis("election-timeout") {
+            self.out.file.election_timeout = time;
+        }
+    }
+
+    fn take_millis(&mut self, name: &str) -> Option<Duration> {
+        let Given { value, label, .. } = self.take(name)?;
+        let invalid = |_| anyhow!("{label} must be a number of milliseconds, not '{value}'");
+        self.record(value.parse().map(Duration::from_millis).map_err(invalid))
     }
 
     /// Translates `corrupt-check-time` to `corrupt-check-interval`. A value of 0, which is etcd's
@@ -409,32 +417,31 @@ impl Translation {
         let Some(given) = self.take("corrupt-check-time").or(old) else { return Ok(()) };
         let time = duration(&given)?;
         if time.as_millis() > 0 {
-            self.add("set", format!("corrupt-check-interval={}ms", time.as_millis()));
+            self.out.file.corrupt_check_interval = whole_millis(time);
         } else if !time.is_zero() {
             self.out.notes.push(format!("{} is below 1 ms: using the default", given.label));
         }
         Ok(())
     }
 
-    fn logging(&mut self) {
+    fn logging(&mut self) -> Result<()> {
         if let Some(Given { value, .. }) = self.take_list("log-level") {
             let level = match value.to_lowercase().as_str() {
                 "dpanic" | "panic" | "fatal" => "error",
                 "warning" => "warn",
                 _ => &value,
             };
-            self.add("log-level", level);
+            level.clone_into(&mut self.out.file.log_level);
         }
         if let Some(Given { value, label, .. }) = self.take("log-format") {
-            match value.as_str() {
-                "json" => self.add("log-format", "json"),
-                "console" | "text" => self.add("log-format", "text"),
-                _ => {
-                    let problem = format!("{label} must be 'json' or 'console', not '{value}'");
-                    self.out.problems.push(problem);
-                }
-            }
+            self.out.file.log_format = match value.as_str() {
+                "json" => LogFormat::Json,
+                "console" | "text" => LogFormat::Text,
+                _ => bail!("{label} must be 'json' or 'console', not '{value}'"),
+            };
+            self.out.file.given_keys.insert("log-format");
         }
+        Ok(())
     }
 
     fn compaction(&mut self) -> Result<()> {
@@ -447,30 +454,32 @@ impl Translation {
             return Ok(());
         };
         let Given { value, label, .. } = &kept;
-        let is_number = value.parse::<u64>().is_ok();
-        let kept = match mode.as_ref().map_or("periodic", |mode| &mode.value) {
-            "periodic" if is_number => format!("{value}h"),
-            "periodic" => match duration(&kept)?.as_millis() {
-                0 => return Ok(()),
-                time => format!("{time}ms"),
+        let mode = mode.as_ref().map_or("periodic", |mode| &mode.value);
+        let kept = match (mode, value.parse::<u64>()) {
+            ("periodic", Ok(hours)) => match hours.checked_mul(3_600_000) {
+                Some(millis) => Retention::Time(Duration::from_millis(millis)),
+                None => bail!("{label} is too long: {value} hours"),
             },
-            "revision" if is_number => format!("{value} revisions"),
-            // Given a duration, etcd uses its nanoseconds as the number of revisions.
-            "revision" => match u64::try_from(duration(&kept)?.as_nanos()).unwrap_or(u64::MAX) {
-                0 => return Ok(()),
-                count => {
-                    self.out.notes.push(format!(
-                        "{label}: as in etcd, {value} means {count} revisions; to keep \
-                         history for that time, set 'auto-compaction-mode' to 'periodic'"
-                    ));
-                    format!("{count} revisions")
+            ("periodic", Err(_)) => match whole_millis(duration(&kept)?) {
+                Duration::ZERO => return Ok(()),
+                time => Retention::Time(time),
+            },
+            ("revision", Ok(count)) => Retention::Revisions(count),
+            ("revision", Err(_)) => {
+                // Given a duration, etcd uses its nanoseconds as the number of revisions.
+                let count = u64::try_from(duration(&kept)?.as_nanos()).unwrap_or(u64::MAX);
+                if count == 0 {
+                    return Ok(());
                 }
-            },
-            other => {
-                bail!("--auto-compaction-mode must be 'periodic' or 'revision', not '{other}'")
+                self.out.notes.push(format!(
+                    "{label}: as in etcd, {value} means {count} revisions; to keep history for \
+                     that time, set 'auto-compaction-mode' to 'periodic'"
+                ));
+                Retention::Revisions(count)
             }
+            _ => bail!("--auto-compaction-mode must be 'periodic' or 'revision', not '{mode}'"),
         };
-        self.add("set", format!("auto-compaction={kept}"));
+        self.out.file.auto_compaction = Some(kept);
         Ok(())
     }
 
@@ -499,23 +508,23 @@ impl Translation {
         &mut self,
         name: &str,
         setting: &Setting,
-        given: Given,
-    ) -> Result<Option<String>> {
-        let Given { value, label, .. } = &given;
+        given: &Given,
+    ) -> Result<Option<toml::Value>> {
+        let Given { value, label, .. } = given;
         Ok(Some(match name {
             "peer-cert-allowed-cn" | "host-whitelist" | "cors" => {
-                format!("{:?}", list(value).collect::<Vec<_>>())
+                Vec::from_iter(list(value)).into()
             }
-            "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
-            "auth-token" => auth_token(&given, &mut self.out.notes)?,
-            _ if setting.kind == SettingKind::TextList => given.value,
+            "cipher-suites" => self.cipher_suites(given).into(),
+            "auth-token" => auth_token(given, &mut self.out.notes)?.into(),
+            _ if setting.kind == SettingKind::TextList => setting.parse_value(value),
             _ if given.is_list => return Err(given.list_error()),
             "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
                 return Ok(None);
             }
-            "max-request-bytes" => self.request_limit(&given, REQUEST_SIZE_BYTES_CEILING),
-            "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING),
-            "auth-token-ttl" => format!("{value}s"),
+            "max-request-bytes" => self.request_limit(setting, given, REQUEST_SIZE_BYTES_CEILING),
+            "max-txn-ops" => self.request_limit(setting, given, TXN_OPS_CEILING),
+            "auth-token-ttl" => format!("{value}s").into(),
             "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
                 self.out.notes.push(format!("{label} is not between 4 and 31: using the default"));
                 return Ok(None);
@@ -526,41 +535,34 @@ impl Translation {
                     .push(format!("{label} is not 'basic' or 'extensive': using 'basic'"));
                 return Ok(None);
             }
-            "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
-            "quota-backend-bytes" => {
-                // The value may also be spelt as in TOML.
-                let parsed = value.parse::<toml::Value>();
-                let text = parsed.map_or_else(|_| value.clone(), |it| it.to_string());
-                parse_size_or_off(text.trim_matches('"'))
-                    .map_err(|error| anyhow!("{label}: {error}"))?;
-                given.value
-            }
-            "warning-unary-request-duration" => match duration(&given)? {
+            "quota-backend-bytes" if value.starts_with('-') => "off".into(),
+            "warning-unary-request-duration" => match duration(given)? {
                 Duration::ZERO => return Ok(None),
-                time => format!("{}ms", time.as_millis().max(1)),
+                time => millis_value(time.as_millis().max(1)),
             },
-            _ if name.ends_with("watch-progress-notify-interval") => match duration(&given)? {
+            _ if name.ends_with("watch-progress-notify-interval") => match duration(given)? {
                 Duration::ZERO => return Ok(None),
-                time => format!("{}ms", time.max(PROGRESS_INTERVAL_MIN).as_millis()),
+                time => millis_value(time.max(PROGRESS_INTERVAL_MIN).as_millis()),
             },
             // Round up, so that a short time does not become 0.
             _ if setting.kind == SettingKind::Time => {
-                format!("{}ms", duration(&given)?.as_nanos().div_ceil(1_000_000))
+                millis_value(duration(given)?.as_nanos().div_ceil(1_000_000))
             }
-            _ => given.value,
+            _ => setting.parse_value(value),
         }))
     }
 
     /// Lowers a request limit to `ceiling`. etcd accepts any limit, and few clients use all of it.
-    fn request_limit(&mut self, Given { value, label, .. }: &Given, ceiling: usize) -> String {
+    fn request_limit(&mut self, setting: &Setting, given: &Given, ceiling: usize) -> toml::Value {
+        let Given { value, label, .. } = given;
         if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
-            return value.clone();
+            return setting.parse_value(value);
         }
         self.fail_check(format!(
             "{label} can be at most {ceiling} in kvraft, so larger requests are rejected: lower \
              it, after checking that no client needs a higher limit"
         ));
-        ceiling.to_string()
+        i64::try_from(ceiling).unwrap_or(i64::MAX).into()
     }
 
     /// Translates the flags that the settings declare.
@@ -578,9 +580,10 @@ impl Translation {
         for setting in Setting::all() {
             for name in setting.etcd_flags {
                 let Some(given) = self.take_list(name) else { continue };
-                let value = self.setting_value(name, setting, given);
-                if let Some(value) = self.record(value).flatten() {
-                    self.add("set", format!("{}={value}", setting.path));
+                let value = self.setting_value(name, setting, &given);
+                let Some(value) = self.record(value).flatten() else { continue };
+                if let Err(error) = self.out.file.set_value(&setting.path, value) {
+                    self.out.problems.push(format!("{}: {}", given.label, error.message()));
                 }
             }
         }
@@ -589,7 +592,7 @@ impl Translation {
     /// Reports the flags that no step has translated.
     fn rest(&mut self) {
         // A server that replaces a member must start with the flags of the other members.
-        let is_replacement = self.has_etcd_data || self.out.flags.iter().any(|it| it == "--join");
+        let is_replacement = self.has_etcd_data || !self.out.file.join.is_empty();
         for (name, Given { value, label, .. }) in std::mem::take(&mut self.given) {
             match classify(&name, &value) {
                 Handling::Redundant => {}
@@ -622,16 +625,18 @@ impl Translation {
     }
 }
 
-/// Each member's name, and its peer addresses separated by commas.
-fn grouped_members(given: &Given) -> Result<Vec<(String, String)>> {
-    let mut members: Vec<(String, String)> = Vec::new();
-    for (name, address) in values::members(given)? {
-        match members.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, addresses)) => *addresses = format!("{addresses},{address}"),
-            None => members.push((name, address)),
-        }
-    }
-    Ok(members)
+fn peer_addresses(members: &[MemberEntry]) -> Vec<String> {
+    members.iter().flat_map(|member| list(&member.peer)).map(str::to_owned).collect()
+}
+
+/// Rounds down to the precision of a setting.
+fn whole_millis(time: Duration) -> Duration {
+    Duration::new(time.as_secs(), time.subsec_millis() * 1_000_000)
+}
+
+/// The value of a duration setting, for which a number means milliseconds.
+fn millis_value(millis: u128) -> toml::Value {
+    i64::try_from(millis).unwrap_or(i64::MAX).into()
 }
 
 /// Translates `--auth-token`: converts its `ttl` from Go's duration syntax, and drops the options
@@ -654,15 +659,6 @@ fn auth_token(Given { value, label, .. }: &Given, notes: &mut Vec<String>) -> Re
         }
     }
     Ok(kept.join(","))
-}
-
-/// Formats the `members` setting of `kvraft server`. Names are quoted, because they may be numeric.
-fn setting(members: &[(String, String)]) -> String {
-    let text = |text: &str| toml::Value::from(text).to_string();
-    let entries = members.iter();
-    let entries =
-        entries.map(|(name, peer)| format!("{{name = {}, peer = {}}}", text(name), text(peer)));
-    format!("members=[{}]", entries.collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]

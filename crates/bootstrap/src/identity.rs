@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::anyhow;
-use kvraft_client::diagnosis::without_scheme;
+use kvraft_base::without_scheme;
 use kvraft_server::{ConfigError, ConfigFile, IdSalt, MemberEntry, StartError, derived_id};
 use kvraft_store::Identity;
 
-use crate::{Error, Flags, settings::is_identity_unknown};
+use crate::{Error, Flags, Origin};
 
 /// Whether a new server would get its membership from the coordinator.
 pub(super) fn uses_coordinator(file: &ConfigFile, flags: &Flags) -> bool {
@@ -67,11 +67,7 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
 /// cluster id or token still applies, so that another server's data directory is rejected.
 fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
     let id = identity.member.0;
-    let is_own = |member: &MemberEntry| {
-        Some(&member.name) == file.name.as_ref()
-            || (member.id.is_some() && member.id == file.member)
-    };
-    let Some(at) = file.members.iter().position(is_own) else { return };
+    let Some(at) = file.members.iter().position(|member| file.is_own(member)) else { return };
     let stored = identity.members.info(identity.member).map_or(&[][..], |it| &it.peer_addresses);
     let is_stored = |own: &str| stored.iter().any(|it| without_scheme(it) == own.trim());
     let has_stored = |list: &String| list.split(',').any(is_stored);
@@ -169,6 +165,36 @@ fn set_own_id(file: &mut ConfigFile, id: u64) {
     own.for_each(|own| own.id = Some(id));
 }
 
+/// Returns the salt that is mixed into cluster and member ids, so that clusters with the same token
+/// and names get different ids. An existing server recovers it from `stored`, the identity in its
+/// data directory. A new cluster computes it from the initial peer addresses.
+pub(super) fn salt(
+    file: &ConfigFile,
+    flags: &Flags,
+    origin: &Origin,
+    stored: Option<&Identity>,
+) -> IdSalt {
+    match (origin, stored) {
+        (_, Some(stored)) => IdSalt::of_directory(file, stored),
+        (Origin::Settings, None) => {
+            let mut file = file.clone();
+            // A single-server member list holds the listen address, which is often 0.0.0.0 on every
+            // machine. Use the advertised address instead, so that separate clusters get different
+            // ids.
+            if let ([own], Some(advertised)) = (&mut file.members[..], &flags.advertise_peer) {
+                own.peer.clone_from(advertised);
+            }
+            IdSalt::of_new_cluster(&file)
+        }
+        (_, None) => IdSalt::default(),
+    }
+}
+
+/// Whether the settings fail to identify this server.
+pub(super) fn is_unknown(error: &ConfigError) -> bool {
+    matches!(error, ConfigError::WhoAmI | ConfigError::NoSuchName { .. })
+}
+
 /// Adds context to a configuration error. If the server's identity could not be determined, points
 /// to an unreadable or empty data directory as the likely cause.
 pub(super) fn explain(
@@ -177,7 +203,7 @@ pub(super) fn explain(
     data_dir: &Path,
     identity: Result<Option<Identity>, StartError>,
 ) -> Error {
-    let is_unknown = is_identity_unknown(&error);
+    let is_unknown = is_unknown(&error);
     let missing = match identity {
         Err(unreadable) if is_unknown => return Error::in_data_dir(unreadable, data_dir),
         Ok(None) if is_unknown => {
@@ -229,7 +255,11 @@ mod tests {
                 folder.path().display()
             );
             let bootstrap = Bootstrap::new(ConfigFile::parse(&text).unwrap()).unwrap();
-            assert_eq!(bootstrap.check_data_dir().is_ok(), is_accepted, "{settings}");
+            assert_eq!(
+                bootstrap.resolve().unwrap().check_data_dir().is_ok(),
+                is_accepted,
+                "{settings}"
+            );
         }
     }
 }

@@ -11,7 +11,7 @@ mod selection;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
-use kvraft_base::{ClusterId, MemberId, MemberInfo};
+use kvraft_base::{Address, ClusterId, DiskError, MemberId, MemberInfo};
 use kvraft_client::{
     Error, NewMember, TlsSettings,
     diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
@@ -20,11 +20,11 @@ use kvraft_client::{
 use kvraft_replica::startup::{
     DiskState, Joining, ListedMember, Outcome, Responses, Role, RunningPeer, Settings, Startup,
 };
-use kvraft_server::{ConfigFile, JoinInfo, ServerConfig, Starter, join_coordinator};
+use kvraft_server::{Joined, PendingJoin, ServerConfig, Starter, join_coordinator};
 use tokio::net::TcpStream;
 
 use self::cluster::Cluster;
-use crate::is_local_address;
+use crate::Resolved;
 
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -61,11 +61,12 @@ pub struct Login {
     pub user: Option<(String, String)>,
 }
 
-/// Waits until all servers have registered with the coordinator, and adopts the membership.
+/// Waits until all servers have registered with the coordinator, and returns `config` with the
+/// assigned membership.
 pub(super) async fn register(
-    config: &mut ServerConfig,
+    config: &ServerConfig,
     wanted: Option<MemberId>,
-) -> Result<(), crate::Error> {
+) -> Result<ServerConfig, crate::Error> {
     let address = config.coord.as_deref().ok_or(kvraft_server::ConfigError::Coord)?;
     let own = config.members.iter().find(|member| member.id == config.member);
     let (peer, client) = config.own_addresses();
@@ -79,26 +80,19 @@ pub(super) async fn register(
              remove it before the next start"
         );
     }
-    config.member = joined.member;
-    config.cluster = joined.cluster;
-    config.members = joined.members;
-    Ok(config.validate()?)
+    let Joined { member, cluster, members } = joined;
+    let config = ServerConfig { member, cluster, members, ..config.clone() };
+    config.validate()?;
+    Ok(config)
 }
 
 /// Checks the settings for joining, without contacting the cluster.
-pub(super) fn check_settings(
-    config: &ServerConfig,
-    file: &ConfigFile,
-    login: &Login,
-) -> Result<(), crate::Error> {
-    cluster_of(config, file, login)?.check().map_err(crate::Error::JoinRejected)
+pub(super) fn check_settings(resolved: &Resolved, login: &Login) -> Result<(), crate::Error> {
+    cluster_of(resolved, login)?.check().map_err(crate::Error::JoinRejected)
 }
 
-fn cluster_of(
-    config: &ServerConfig,
-    file: &ConfigFile,
-    login: &Login,
-) -> Result<Cluster, crate::Error> {
+fn cluster_of(resolved: &Resolved, login: &Login) -> Result<Cluster, crate::Error> {
+    let Resolved { config, file, .. } = resolved;
     let own_peer = config.own_info().peer_addresses.join(",");
     if own_peer.is_empty() {
         return Err(crate::Error::Settings(anyhow!(
@@ -119,33 +113,30 @@ fn cluster_of(
     })
 }
 
-/// Joins a server without data to the cluster that `file` names, and updates the ids in `config`.
-/// That cluster must have the id `stated`, if there is one.
-pub(super) async fn join(
-    config: &mut ServerConfig,
-    file: &ConfigFile,
-    login: &Login,
-    stated: Option<u64>,
-    starter: &mut Starter,
-) -> Result<(), crate::Error> {
-    let mut cluster = cluster_of(config, file, login)?;
-    let prepared = starter.prepare_to_join(config).await;
-    prepared.map_err(|error| crate::Error::in_data_dir(error, &config.data_dir))?;
+/// Joins a server without data to its cluster, and returns its configuration as a member.
+pub(super) async fn join(resolved: &Resolved, login: &Login) -> Result<ServerConfig, crate::Error> {
+    let Resolved { config, file, flags, .. } = resolved;
+    let in_data_dir = |error| crate::Error::in_data_dir(error, &config.data_dir);
+    record(resolved).map_err(|error| in_data_dir(error.into()))?;
+    let mut starter = resolved.starter();
+    let mut cluster = cluster_of(resolved, login)?;
+    starter.prepare_to_join().await.map_err(in_data_dir)?;
     cluster.check().map_err(crate::Error::JoinRejected)?;
     let kind = if file.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
     let own = Joiner {
         name: config.own_info().name,
         peer: cluster.own_peer.clone(),
         kind,
-        cluster: stated,
+        // The id in a file may be a placeholder, which the cluster's id overrides.
+        cluster: if flags.has_cluster { file.cluster } else { None },
         may_rejoin: config.auto_rejoin,
     };
-    let membership = match obtain_membership(&mut cluster, &own, starter).await? {
+    let membership = match obtain_membership(&mut cluster, &own, &starter).await? {
         Place::Member(membership) => membership,
         Place::Lost(peers) => {
             starter.add_peers(peers);
-            let replaced = starter.replace(config).await;
-            return replaced.map_err(|error| crate::Error::in_data_dir(error, &config.data_dir));
+            starter.replace().await.map_err(in_data_dir)?;
+            return Ok(starter.config().clone());
         }
     };
     tracing::info!(
@@ -153,12 +144,22 @@ pub(super) async fn join(
         member = format_args!("{:x}", membership.member),
         "joining the cluster"
     );
-    config.cluster = ClusterId(membership.cluster);
-    // Move the advertised addresses from the placeholder id to the assigned one.
-    let id = MemberId(membership.member);
-    config.members.iter_mut().filter(|own| own.id == config.member).for_each(|own| own.id = id);
-    config.member = id;
-    config.join = Some(JoinInfo::from_list(&membership.members)?);
+    let Membership { cluster, member, members } = membership;
+    Ok(config.as_member(ClusterId(cluster), MemberId(member), &members)?)
+}
+
+/// Ensures that a later start continues this join, even without its settings.
+fn record(resolved: &Resolved) -> Result<(), DiskError> {
+    let record = PendingJoin::of(&resolved.config.data_dir);
+    if !resolved.continues_join {
+        return record.write(&resolved.file);
+    }
+    tracing::warn!(
+        join = %resolved.file.join.join(","),
+        "continuing the join that an earlier start began; to found a new cluster instead, \
+         stop this server and delete {}",
+        record.path().display()
+    );
     Ok(())
 }
 
@@ -285,12 +286,12 @@ async fn attempt(cluster: &Cluster, own: &Joiner, starter: &Starter) -> Result<P
 /// cannot reach. After joining, this server could receive the log from that voter, but never
 /// respond.
 async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> {
-    if own.peer.split(',').all(is_local_address) {
+    if own.peer.split(',').all(|address| Address::new(address).is_local()) {
         return Ok(());
     }
     for voter in members.iter().filter(|member| !member.is_learner) {
         let addresses: Vec<_> = voter.peer_ur_ls.iter().map(|url| without_scheme(url)).collect();
-        if !addresses.iter().all(|address| is_local_address(address)) {
+        if !addresses.iter().all(|address| Address::new(address).is_local()) {
             continue;
         }
         let Some(address) = addresses.first() else { continue };

@@ -23,20 +23,18 @@
 mod advertise;
 mod check;
 pub mod data_dir;
+mod driver;
 mod error;
 pub mod etcd_args;
-mod founding;
 mod identity;
 mod join;
 mod members;
 mod plan;
-mod restore;
 mod settings;
 
-pub use advertise::is_local_address;
+pub use driver::{Bootstrap, Running};
 pub use error::Error;
-pub use founding::Running;
 pub use join::Login;
-pub use members::{group_members, new_cluster_id, parse_id, parse_member};
+pub use members::{new_cluster_id, parse_id, parse_member};
 pub use plan::StartPlan;
-pub use settings::{Bootstrap, Flags, Origin};
+pub use settings::{Flags, Origin, Resolved};

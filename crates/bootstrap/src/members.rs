@@ -1,6 +1,6 @@
 //! Ids and member lists, as written in `--initial-cluster`.
 
-use kvraft_client::diagnosis::without_credentials;
+use kvraft_base::{Address, without_credentials, without_scheme};
 use kvraft_server::{MemberEntry, UnixUrl};
 
 /// Parses `ID=HOST:PORT` or `NAME=HOST:PORT`.
@@ -17,32 +17,12 @@ pub fn parse_member(text: &str) -> Result<MemberEntry, String> {
     if let Ok(url) = peer.parse::<UnixUrl>() {
         return Ok(MemberEntry { id, name, peer: url.into(), client: String::new() });
     }
-    let peer = &without_credentials(peer);
-    let schemeless = ["http://", "https://"].iter().find_map(|scheme| peer.strip_prefix(scheme));
-    let peer = schemeless.unwrap_or(peer);
-    let port = peer.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    if !matches!(port, Some(Ok(_))) {
+    let peer = without_credentials(peer);
+    let peer = without_scheme(&peer);
+    if Address::new(peer).host_and_port().is_none() {
         return Err(format!("{peer:?} is not HOST:PORT"));
     }
     Ok(MemberEntry { id, name, peer: peer.to_owned(), client: String::new() })
-}
-
-/// Merges entries with the same name into one member with several addresses, as etcd does. If
-/// `own_name` is numeric, members such as `1` and `2` are treated as names rather than ids.
-#[must_use]
-pub fn group_members(members: &[MemberEntry], own_name: Option<&str>) -> Vec<MemberEntry> {
-    let has_numeric_names = own_name.is_some_and(|name| name.parse::<i64>().is_ok());
-    let mut merged: Vec<MemberEntry> = Vec::new();
-    for mut member in members.iter().cloned() {
-        if has_numeric_names && member.name.is_empty() {
-            member.name = member.id.take().map(|id| id.to_string()).unwrap_or_default();
-        }
-        match merged.iter_mut().find(|it| !it.name.is_empty() && it.name == member.name) {
-            Some(first) => first.peer = format!("{},{}", first.peer, member.peer),
-            None => merged.push(member),
-        }
-    }
-    merged
 }
 
 /// Parses a positive id. A `0x` prefix selects hexadecimal, in which commands print ids. A long
@@ -72,6 +52,8 @@ pub fn new_cluster_id() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use kvraft_server::group_members;
+
     use super::*;
 
     #[test]

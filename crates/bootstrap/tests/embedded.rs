@@ -3,7 +3,7 @@
 use kvraft_bootstrap::{Bootstrap, Error, Origin};
 use kvraft_client::{Client, proto::etcdserverpb::Member};
 use kvraft_ports::free_address;
-use kvraft_server::{ConfigFile, Server, ServerConfig, ServerOptions};
+use kvraft_server::{ConfigFile, Server, ServerConfig};
 use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, until};
 
 #[apply(bounded_test)]
@@ -32,7 +32,7 @@ async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
     client.put("key", "value").await.unwrap();
     joined.run_until(async {}).await.unwrap();
 
-    assert_eq!(Bootstrap::new(settings.clone()).unwrap().origin(), &Origin::Data);
+    assert_eq!(Bootstrap::new(settings.clone()).unwrap().resolve().unwrap().origin, Origin::Data);
     let restarted = start(&settings).await.unwrap();
     assert_eq!(client.get("key").await.unwrap().unwrap().value, "value");
     let data_dir = directory.join("c");
@@ -63,7 +63,8 @@ async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
 #[apply(bounded_test)]
 async fn start_that_would_skip_a_requested_restore_is_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let config = ServerConfig::alone(directory.path().join("a"), free_address(), free_address());
+    let mut config =
+        ServerConfig::alone(directory.path().join("a"), free_address(), free_address());
     for (key, expected) in
         [("restore-from", "`Bootstrap::restore`"), ("restore-revision", "needs restore-from")]
     {
@@ -72,9 +73,8 @@ async fn start_that_would_skip_a_requested_restore_is_refused() {
         let error = bootstrap.start().await.err().unwrap().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    let mut options = ServerOptions::default();
-    options.set("restore-from", "a.db").unwrap();
-    let started = Server::start_with_options(config.clone(), &options, None).await;
+    config.options.set("restore-from", "a.db").unwrap();
+    let started = Server::start(config.clone(), None).await;
     assert!(started.err().unwrap().to_string().contains("`Bootstrap::restore`"));
     assert!(!config.data_dir.exists());
 }

@@ -1,5 +1,7 @@
 //! Helpers for tools that report on a cluster, or on a failed connection to it.
 
+pub use kvraft_base::{without_credentials, without_scheme};
+
 /// The server's error for an unauthenticated request.
 pub const USER_NAME_EMPTY: &str = "etcdserver: user name is empty";
 
@@ -23,29 +25,6 @@ pub fn connection_hint(cause: &str) -> Option<&'static str> {
     )
 }
 
-/// `host:port` of `http://host:port`. The URL of a Unix socket is kept whole.
-#[must_use]
-pub fn without_scheme(url: &str) -> &str {
-    url.split_once("://")
-        .filter(|(scheme, _)| !scheme.starts_with("unix"))
-        .map_or(url, |(_, rest)| rest)
-        .trim_end_matches('/')
-}
-
-/// Removes `USER:PASSWORD@` from an address or URL. As in etcd, credentials in an address have no
-/// effect, and they must not appear in errors or logs.
-#[must_use]
-pub fn without_credentials(address: &str) -> String {
-    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + "://".len()));
-    match rest.rsplit_once('@') {
-        // The path of a socket may contain `@`.
-        Some((credentials, host)) if credentials.contains(':') && !scheme.starts_with("unix") => {
-            format!("{scheme}{host}")
-        }
-        _ => address.to_owned(),
-    }
-}
-
 /// Removes `USER:PASSWORD@` from each URL in a message.
 #[must_use]
 pub fn remove_url_credentials(message: &str) -> String {
@@ -60,19 +39,7 @@ pub fn remove_url_credentials(message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{remove_url_credentials, without_credentials};
-
-    #[test]
-    fn credentials_are_removed_from_addresses() {
-        for (address, expected) in [
-            ("https://root:p@ss/w ord@host:1", "https://host:1"),
-            ("root:secret@[::1]:1", "[::1]:1"),
-            ("http://host:1", "http://host:1"),
-            ("unix:///run/a:b@1.sock", "unix:///run/a:b@1.sock"),
-        ] {
-            assert_eq!(without_credentials(address), expected);
-        }
-    }
+    use super::remove_url_credentials;
 
     #[test]
     fn credentials_are_removed_from_each_url_of_a_message() {

@@ -3,6 +3,7 @@
 use std::{io, num::NonZeroU32, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
+use kvraft_base::Address;
 use kvraft_client::{Client, Error};
 use kvraft_net::tls::{Connector, Stream, TlsSettings};
 use tokio::net::TcpStream;
@@ -62,13 +63,12 @@ async fn log_in(client: &Client, login: Option<(String, String)>) -> Result<Opti
 
 impl Server {
     pub(crate) fn new(name: &str, tls: Option<&TlsSettings>) -> Result<Self> {
-        let default_scheme = if tls.is_some() { "https" } else { "http" };
-        let (scheme, address) = name.split_once("://").unwrap_or((default_scheme, name));
+        let url = Address::new(name).to_url(if tls.is_some() { "https" } else { "http" });
+        let has_tls = Address::new(&url).scheme == Some("https");
         let connector = || Connector::new(&tls.cloned().unwrap_or_default(), &["h2"]);
-        let uri = format!("{scheme}://{address}").parse();
         Ok(Self {
-            uri: uri.with_context(|| format!("endpoint {name:?}"))?,
-            tls: (scheme == "https").then(connector).transpose()?.map(Arc::new),
+            uri: url.parse().with_context(|| format!("endpoint {name:?}"))?,
+            tls: has_tls.then(connector).transpose()?.map(Arc::new),
             token: None,
         })
     }

@@ -19,8 +19,7 @@ pub use kvraft_backup::Overrides;
 use kvraft_backup::{
     BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides,
 };
-use kvraft_bootstrap::group_members;
-use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig, choose_start_revision};
+use kvraft_server::{ConfigFile, IdSalt, MemberEntry, choose_start_revision, group_members};
 
 pub use self::point::{RestorePoint, parse_time};
 use self::{source::Source, target::Target};
@@ -218,8 +217,7 @@ pub fn new_cluster(
     token: &str,
 ) -> Result<NewCluster> {
     let [client, peer] = [2379, 2380].map(|port| ([127, 0, 0, 1], port).into());
-    let mut file = ConfigFile::from(&ServerConfig::alone(data_dir.to_owned(), client, peer));
-    file.cluster = None;
+    let mut file = ConfigFile::alone(data_dir.to_owned(), client, peer);
     file.cluster_token = Some(token.to_owned());
     if members.is_empty() {
         file.member = id.or(Some(1));

@@ -37,6 +37,7 @@ use std::{
     time::Duration,
 };
 
+use kvraft_base::Address;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
@@ -156,8 +157,7 @@ impl Connector {
 
 /// Extracts the host from `host:port`. Unlike [`ServerName`], it keeps a trailing dot.
 fn host(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+    Address::new(address).host()
 }
 
 fn server_name(address: &str) -> io::Result<ServerName<'static>> {

@@ -48,7 +48,7 @@ pub(crate) use self::options::AuditTarget;
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
-    file::{MemberEntry, derived_id},
+    file::{MemberEntry, derived_id, group_members},
     ids::IdSalt,
     join::JoinInfo,
     keys::{ConfigFile, ServerConfig},
@@ -59,11 +59,11 @@ pub use self::{
     retention::{Retention, RetentionError},
     settings::{Fallback, Setting, SettingGroup, SettingKind},
     text::read_settings,
-    units::{UnitError, parse_size, parse_size_or_off, parse_time},
+    units::{UnitError, parse_size, parse_time},
     unix_url::UnixUrl,
 };
 pub(crate) use self::{
-    address::{is_local_address, listen_address, strip_http_scheme},
+    address::{is_local_address, listen_address},
     ids::{is_derived_cluster, normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
     log_filter::parse_filter,
@@ -283,16 +283,7 @@ impl ServerConfig {
     /// If the addresses are invalid for a server.
     #[must_use]
     pub fn alone(data_dir: PathBuf, listen_client: SocketAddr, listen_peer: SocketAddr) -> Self {
-        let peer = listen_peer.to_string();
-        let own = MemberEntry { id: Some(1), name: String::new(), peer, client: String::new() };
-        let file = ConfigFile {
-            member: Some(1),
-            members: vec![own],
-            data_dir,
-            listen_client,
-            listen_peer,
-            ..ConfigFile::with_defaults()
-        };
+        let file = ConfigFile::alone(data_dir, listen_client, listen_peer);
         file.resolve_with(None).expect("the defaults are consistent")
     }
 
@@ -395,6 +386,10 @@ impl ServerConfig {
     /// This server's entry in the configured member list.
     fn own(&self) -> Option<&MemberConfig> {
         self.members.iter().find(|member| member.id == self.member)
+    }
+
+    pub(crate) fn defers_to_coordinator(&self) -> bool {
+        self.options.coord_chooses_leader && self.coord.is_some()
     }
 
     /// Returns the Raft configuration.

@@ -27,29 +27,22 @@ pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, FilePath, IdSalt,
     JoinInfo, JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry,
     MetricsDetail, Retention, RetentionError, ServerConfig, ServerOptions, Setting, SettingGroup,
-    SettingKind, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address, parse_size,
-    parse_size_or_off, parse_time, read_settings,
+    SettingKind, UnitError, UnixUrl, derived_id, describe_listen, group_members,
+    parse_listen_address, parse_size, parse_time, read_settings,
 };
 pub use daemons::collector::{Collector, CollectorConfig, CollectorError, CollectorOptions};
 pub use daemons::coord::{CoordConfig, CoordError, CoordServer, Joined, join_coordinator};
-pub use daemons::preflight::{check_identity, check_machine};
-pub use daemons::root_password::check_root_password;
-pub use daemons::server::{
-    Server, check_layout, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
-};
+pub use daemons::preflight::{check_files, check_identity, check_machine};
+pub use daemons::server::{Server, check_layout, check_tls, is_data_directory, read_identity};
 pub use daemons::startup::{
     AdmissionError, BackupReader, FOUNDING_WARNING, Restart, RestoreJob, Starter,
     choose_start_revision,
 };
-pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;
 pub use disk::old_data::REPLACED_DIRECTORY;
 pub use disk::pending_join::PendingJoin;
 pub use disk::staged_restore::RESTORE_DIRECTORY;
-pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
-/// Certificates and keys of a port.
-pub use kvraft_net::authority::AuthorityRewriter;
 pub use kvraft_net::tls::{TlsError, TlsSettings};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered, start_logs};
 pub use os::contain::is_panic_contained;

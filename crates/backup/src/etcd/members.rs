@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_base::{DecodeError, MemberId, MemberInfo, MembersDraft, limits};
+use kvraft_base::{DecodeError, MemberId, MemberInfo, MembersDraft, limits, without_scheme};
 
 use super::{
     entry::{Change, Effect, Member, parse_id},
@@ -150,6 +150,5 @@ impl Roster {
 
 fn addresses(urls: Option<Vec<String>>) -> Vec<String> {
     let urls = urls.into_iter().flatten().take(limits::MEMBER_ADDRESSES_MAX);
-    urls.map(|url| url.trim_start_matches("http://").trim_start_matches("https://").to_owned())
-        .collect()
+    urls.map(|url| without_scheme(&url).to_owned()).collect()
 }

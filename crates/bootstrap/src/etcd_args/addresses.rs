@@ -1,13 +1,15 @@
 //! Translates etcd's listen URLs and advertised URLs.
 
-use anyhow::{Result, bail};
-use kvraft_base::limits::MEMBER_ADDRESSES_MAX;
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, bail};
+use kvraft_base::{Address, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_server::{LISTEN_OFF, UnixUrl, parse_listen_address};
 
 use super::{
-    Given, Translation,
+    Given, Translation, peer_addresses,
     values::{Url, members, urls},
 };
-use crate::is_local_address;
 
 const CLIENT_TLS: [&str; 2] = ["cert-file", "auto-tls"];
 const PEER_TLS: [&str; 2] = ["peer-cert-file", "peer-auto-tls"];
@@ -19,8 +21,8 @@ impl Translation {
         let forces_tls = self.has_any(CLIENT_TLS) && !has_https;
         self.listen_for_metrics();
         self.listen_for_peers();
-        self.advertise("advertise-client-urls", "advertise-client", forces_tls);
-        self.advertise("initial-advertise-peer-urls", "advertise-peer", true);
+        self.out.flags.advertise_client = self.advertised("advertise-client-urls", forces_tls);
+        self.out.flags.advertise_peer = self.advertised("initial-advertise-peer-urls", true);
     }
 
     fn has_any(&self, names: [&str; 2]) -> bool {
@@ -44,44 +46,42 @@ impl Translation {
         let (lists, names): (Vec<_>, Vec<_>) = main.into_iter().chain(http).unzip();
         let all = lists.concat();
         let has_https = all.iter().any(|url| url.has_tls);
-        let mut also = tcp(&all, has_https);
+        let label = names.join(", ");
+        let mut also = self.tcp(&label, &all, has_https);
         if self.has_any(CLIENT_TLS) && !has_https && !also.is_empty() {
             // With a certificate but no `https://` URL, etcd serves plain text, but earlier kvraft
             // releases serve TLS. Keep TLS, so that an upgrade does not turn off encryption.
             self.fail_check(format!(
-                "{} has no https:// URL, but a certificate is configured: kvraft then \
+                "{label} has no https:// URL, but a certificate is configured: kvraft then \
                  requires TLS on these addresses, unlike etcd. Use https://, or remove the \
-                 certificate to serve plain text",
-                names.join(", ")
+                 certificate to serve plain text"
             ));
         }
         if has_main {
-            self.listen("listen-client", &mut also);
+            self.out.file.listen_client = take_main(&mut also);
         }
-        self.add_list("listen-client-also", &also);
+        self.out.file.listen_client_also = also;
         if has_https {
-            self.add_list("listen-client-plain", &tcp(&all, false));
+            self.out.file.listen_client_plain = self.tcp(&label, &all, false);
         }
-        self.add_list("listen-client-unix", &unix(&all));
+        self.out.file.listen_client_unix = unix(&all);
         has_https
     }
 
     fn listen_for_metrics(&mut self) {
-        let Some((all, _)) = self.take_listen_urls("listen-metrics-urls", CLIENT_TLS) else {
+        let Some((all, label)) = self.take_listen_urls("listen-metrics-urls", CLIENT_TLS) else {
             return;
         };
-        let has_https = !tcp(&all, true).is_empty();
-        if let Some((first, also)) = tcp(&all, has_https).split_first() {
-            self.add("set", format!("listen-metrics={first}"));
-            if has_https {
-                self.add("set", "listen-metrics-tls=true");
-            }
-            self.add_list("listen-metrics-also", also);
+        let has_https = all.iter().any(|url| url.has_tls && !url.is_unix);
+        if let Some((first, also)) = self.tcp(&label, &all, has_https).split_first() {
+            self.out.file.listen_metrics = Some(*first);
+            self.out.file.listen_metrics_tls = has_https;
+            self.out.file.listen_metrics_also = also.to_vec();
         }
         if has_https {
-            self.add_list("listen-metrics-plain", &tcp(&all, false));
+            self.out.file.listen_metrics_plain = self.tcp(&label, &all, false);
         }
-        self.add_list("listen-metrics-unix", &unix(&all));
+        self.out.file.listen_metrics_unix = unix(&all);
     }
 
     fn listen_for_peers(&mut self) {
@@ -92,10 +92,10 @@ impl Translation {
             self.out.notes.push(format!("{label}: with a peer certificate, all addresses use TLS"));
         }
         sort_by_preference(&mut all);
-        let mut also = [tcp(&all, true), tcp(&all, false)].concat();
-        self.listen("listen-peer", &mut also);
-        self.add_list("listen-peer-also", &also);
-        self.add_list("listen-peer-unix", &unix(&all));
+        let mut also = [self.tcp(&label, &all, true), self.tcp(&label, &all, false)].concat();
+        self.out.file.listen_peer = take_main(&mut also);
+        self.out.file.listen_peer_also = also;
+        self.out.file.listen_peer_unix = unix(&all);
     }
 
     /// Takes the image's default for `listen-peer-urls`. A server without peers uses the same ports
@@ -103,9 +103,10 @@ impl Translation {
     fn take_cluster_listen_urls(&mut self) -> Option<(Vec<Url>, String)> {
         let (mut all, label) = self.take_listen_urls("cluster-listen-peer-urls", PEER_TLS)?;
         if !self.expects_remote_peers() {
-            for url in all.iter_mut().filter(|url| !url.is_unix) {
-                let port = url.address.rsplit(':').next().unwrap_or_default();
-                url.address = format!("127.0.0.1:{port}");
+            for url in &mut all {
+                if let Some((_, port)) = Address::new(&url.address).host_and_port() {
+                    url.address = format!("127.0.0.1:{port}");
+                }
             }
         }
         Some((all, label))
@@ -120,30 +121,29 @@ impl Translation {
             addresses.extend(own.into_iter().map(|url| url.address));
         }
         if let Some(Ok(listed)) = self.given.get("initial-cluster").map(members) {
-            addresses.extend(listed.into_iter().map(|(_, address)| address));
+            addresses.extend(peer_addresses(&listed));
         }
         if let Some(stored) = self.identity.as_ref().map(|identity| &identity.members) {
             let infos = stored.ids().into_iter().filter_map(|id| stored.info(id));
             addresses.extend(infos.flat_map(|info| info.peer_addresses.clone()));
         }
-        addresses.iter().any(|address| !is_local_address(address))
+        addresses.iter().any(|address| !Address::new(address).is_local())
     }
 
-    /// Removes the first of `addresses` and sets `key` to it, or sets `key` to `off` if none
-    /// exists.
-    fn listen(&mut self, key: &str, addresses: &mut Vec<String>) {
-        if addresses.is_empty() {
-            self.add("set", format!("{key}=off"));
-        } else {
-            self.add(key, addresses.remove(0));
-        }
+    /// Resolves the TCP addresses with or without TLS. An invalid one is recorded as a problem.
+    fn tcp(&mut self, label: &str, all: &[Url], has_tls: bool) -> Vec<SocketAddr> {
+        let chosen = all.iter().filter(|url| !url.is_unix && url.has_tls == has_tls);
+        let resolve = |url: &Url| parse_listen_address(&url.address).context(label.to_owned());
+        // Omitting an invalid address would add the misleading problem that there is none.
+        let stand_in = SocketAddr::from(([127, 0, 0, 1], 0));
+        chosen.map(|url| self.record(resolve(url)).unwrap_or(stand_in)).collect()
     }
 
-    /// Translates the advertised URLs in `name` to `flag`. With `uses_own_scheme`, TCP addresses
-    /// are passed without a scheme, so that the server's TLS settings decide it.
-    fn advertise(&mut self, name: &str, flag: &str, uses_own_scheme: bool) {
-        let Some(given) = self.take_list(name) else { return };
-        let Some(mut all) = self.record(urls(&given)) else { return };
+    /// Takes the advertised URLs in `name`, and separates them by commas. With `uses_own_scheme`,
+    /// TCP addresses have no scheme, so that the server's TLS settings decide it.
+    fn advertised(&mut self, name: &str, uses_own_scheme: bool) -> Option<String> {
+        let given = self.take_list(name)?;
+        let mut all = self.record(urls(&given))?;
         // Drop URLs with port 0: the server advertises the port that it actually binds.
         all.retain(|url| url.is_unix || !url.address.ends_with(":0"));
         sort_by_preference(&mut all);
@@ -155,20 +155,15 @@ impl Translation {
                 dropped.collect::<Vec<_>>().join(", ")
             ));
         }
-        let text = |Url { address, has_tls, is_unix }| match (is_unix || uses_own_scheme, has_tls) {
-            (true, _) => address,
-            (false, true) => format!("https://{address}"),
-            (false, false) => format!("http://{address}"),
+        if let Some(Url { address, .. }) = all.iter().find(|url| url.address.starts_with(':')) {
+            self.out.problems.push(format!("{}: {address:?} is not HOST:PORT", given.label));
+            return None;
+        }
+        let text = |Url { address, has_tls, .. }| match uses_own_scheme {
+            true => address,
+            false => Address::new(&address).to_url(if has_tls { "https" } else { "http" }),
         };
-        if !all.is_empty() {
-            self.add(flag, all.into_iter().map(text).collect::<Vec<_>>().join(","));
-        }
-    }
-
-    fn add_list(&mut self, key: &str, values: &[String]) {
-        if !values.is_empty() {
-            self.add("set", format!("{key}={}", toml::Value::from(values.to_vec())));
-        }
+        (!all.is_empty()).then(|| all.into_iter().map(text).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -184,14 +179,14 @@ fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> R
 
 /// Puts the most widely usable URL first, because some tools only use a member's first address.
 fn sort_by_preference(all: &mut [Url]) {
-    all.sort_by_key(|url| (url.is_unix, !url.has_tls, is_local_address(&url.address)));
+    all.sort_by_key(|url| (url.is_unix, !url.has_tls, Address::new(&url.address).is_local()));
 }
 
-fn tcp(all: &[Url], has_tls: bool) -> Vec<String> {
-    let chosen = all.iter().filter(|url| !url.is_unix && url.has_tls == has_tls);
-    chosen.map(|url| url.address.clone()).collect()
+/// Removes and returns the first address, or `off` if there is none.
+fn take_main(addresses: &mut Vec<SocketAddr>) -> SocketAddr {
+    if addresses.is_empty() { LISTEN_OFF } else { addresses.remove(0) }
 }
 
-fn unix(all: &[Url]) -> Vec<String> {
-    all.iter().filter(|url| url.is_unix).map(|url| url.address.clone()).collect()
+fn unix(all: &[Url]) -> Vec<UnixUrl> {
+    all.iter().filter_map(|url| url.address.parse().ok()).collect()
 }

@@ -9,6 +9,24 @@ fn of(line: &str, environment: &[(&str, &str)]) -> Result<Translated> {
     Ok(translated)
 }
 
+/// Asserts that the translation has these values, each written as for `--set`.
+#[track_caller]
+fn assert_has(translated: &Translated, expected: &[&str]) {
+    let mut file = translated.file.clone();
+    expected.iter().for_each(|setting| file.set(setting).unwrap());
+    assert_eq!(translated.file.to_toml(), file.to_toml(), "{expected:?}");
+}
+
+/// Asserts that `line` changes exactly these settings, and returns its translation.
+#[track_caller]
+fn assert_sets(line: &str, expected: &[&str]) -> Translated {
+    let mut file = of("", &[]).unwrap().file;
+    expected.iter().for_each(|setting| file.set(setting).unwrap());
+    let translated = of(line, &[]).unwrap();
+    assert_eq!(translated.file.to_toml(), file.to_toml(), "{line}");
+    translated
+}
+
 #[test]
 fn flags_of_a_typical_cluster_are_translated() {
     let translated = of(
@@ -28,14 +46,20 @@ fn flags_of_a_typical_cluster_are_translated() {
         ],
     );
     let translated = translated.unwrap();
-    assert_eq!(
-        translated.flags.join(" "),
-        "--name s1 --data-dir /var/lib/s1 --listen-client 10.0.0.1:2379 \
-         --listen-peer 10.0.0.1:2380 --initial-cluster-token etcd-cluster \
-         --set members=[{name = \"s1\", peer = \"10.0.0.1:2380\"}, \
-         {name = \"s2\", peer = \"10.0.0.2:2380\"}] --heartbeat-interval 100ms \
-         --election-timeout 2000ms --set peer-client-cert-auth=false"
-    );
+    let expected = [
+        "name=s1",
+        "data-dir=/var/lib/s1",
+        "listen-client=10.0.0.1:2379",
+        "listen-peer=10.0.0.1:2380",
+        "cluster-token=etcd-cluster",
+        "members=[{name = 's1', peer = '10.0.0.1:2380'}, {name = 's2', peer = '10.0.0.2:2380'}]",
+        "heartbeat-interval=100ms",
+        "election-timeout=2s",
+        "peer-client-cert-auth=false",
+        "member-directory=true",
+        "founds-with-majority=true",
+    ];
+    assert_has(&translated, &expected);
     let [variables, _snapshots] = &translated.notes[..] else { panic!("{:?}", translated.notes) };
     assert!(variables.ends_with("no such settings: ETCD_VERSION"), "{variables}");
 }
@@ -52,7 +76,7 @@ fn root_password_is_passed_by_reference_even_with_a_configuration_file() {
             (&[password, file], r#"root-password-file="/f""#),
         ] {
             let translated = of(&line, variables).unwrap();
-            assert_eq!(translated.flags[1], expected);
+            assert_has(&translated, &[expected]);
             assert!(!format!("{translated:?}").contains("secret"));
         }
     }
@@ -70,9 +94,14 @@ fn etcds_data_overrides_the_bootstrap_flags() {
          --initial-cluster a=http://a:2380,c=http://c:2380 --force-new-cluster",
         folder.path().display()
     );
-    let expected = "--set etcd-wal-dir=\"/wal\" --initial-cluster-token etcd-cluster \
-                    --join-peers a:2380,c:2380 --set force-new-cluster=true";
-    assert_eq!(of(&line, &[]).unwrap().flags[4..].join(" "), expected);
+    let expected = [
+        "etcd-wal-dir=/wal",
+        "cluster-token=etcd-cluster",
+        "join=[]",
+        "join-peers=['a:2380', 'c:2380']",
+        "force-new-cluster=true",
+    ];
+    assert_has(&of(&line, &[]).unwrap(), &expected);
     for (flag, fails_check) in
         [("--discovery http://x", false), ("--enable-v2", true), ("--max-txn-ops 9999999", true)]
     {
@@ -100,10 +129,10 @@ fn wal_without_a_database_prevents_a_founding() {
 fn remote_addresses_come_before_loopback() {
     let urls = "https://127.0.0.1:2380,https://10.0.0.1:2380";
     let line = format!("--peer-auto-tls --listen-peer-urls {urls} --advertise-client-urls {urls}");
-    let flags = of(&line, &[]).unwrap().flags.join(" ");
-    let expected = "--listen-peer 10.0.0.1:2380 --set listen-peer-also=[\"127.0.0.1:2380\"] \
-                    --advertise-client https://10.0.0.1:2380,https://127.0.0.1:2380";
-    assert!(flags.contains(expected), "{flags}");
+    let translated = of(&line, &[]).unwrap();
+    assert_has(&translated, &["listen-peer=10.0.0.1:2380", "listen-peer-also=['127.0.0.1:2380']"]);
+    let advertised = translated.flags.advertise_client.unwrap();
+    assert_eq!(advertised, "https://10.0.0.1:2380,https://127.0.0.1:2380");
 }
 
 #[test]
@@ -111,51 +140,35 @@ fn every_address_is_served() {
     let line = "--listen-client-urls https://127.0.0.1:2379,https://10.0.0.1:2379 \
                 --listen-client-http-urls https://10.0.0.1:2378 --auto-tls \
                 --listen-metrics-urls http://127.0.0.1:2381";
-    let flags = of(line, &[]).unwrap().flags.join(" ");
-    let expected = "--listen-client 127.0.0.1:2379 --set \
-                    listen-client-also=[\"10.0.0.1:2379\", \"10.0.0.1:2378\"] --set \
-                    listen-metrics=127.0.0.1:2381";
-    assert!(flags.contains(expected), "{flags}");
+    let also = "listen-client-also=['10.0.0.1:2379', '10.0.0.1:2378']";
+    assert_sets(line, &["auto-tls=true", also, "listen-metrics=127.0.0.1:2381"]);
 }
 
 #[test]
 fn scheme_selects_tls_for_each_address() {
-    let of = |urls: &str, metrics: &str| {
-        let line = format!("--listen-client-urls {urls} --listen-metrics-urls {metrics}");
-        let Translated { flags, notes, .. } = of(&format!("{line} --auto-tls"), &[]).unwrap();
-        (flags[4..].join(" "), notes.len())
-    };
-    let (flags, notes) = of("http://127.0.0.1:1,https://10.0.0.1:1", "https://10.0.0.1:2");
-    let expected = "--listen-client 10.0.0.1:1 --set listen-client-plain=[\"127.0.0.1:1\"] \
-                    --set listen-metrics=10.0.0.1:2 --set listen-metrics-tls=true";
-    assert!(flags.starts_with(expected) && notes == 0, "{flags}");
-    let (flags, notes) = of("http://127.0.0.1:1", "http://10.0.0.1:2");
-    let expected = "--listen-client 127.0.0.1:1 --set listen-metrics=10.0.0.1:2 --initial";
-    assert!(flags.starts_with(expected) && notes == 1, "{flags}");
-}
-
-#[test]
-fn tls_versions_and_cipher_suites_are_translated() {
-    let flags = of("--cipher-suites=A,B --tls-min-version=TLS1.3", &[]).unwrap().flags.join(" ");
-    let expected = "--set cipher-suites=[\"A\", \"B\"] --set tls-min-version=TLS1.3";
-    assert!(flags.ends_with(expected), "{flags}");
-}
-
-/// Every metrics address is served, and the advertised scheme matches etcd's.
-#[test]
-fn addresses_keep_their_schemes() {
-    let line = "--auto-tls --listen-client-urls https://a:1 --advertise-client-urls http://a:1 \
+    let line = "--auto-tls --listen-client-urls http://127.0.0.1:1,https://10.0.0.1:1 \
+                --advertise-client-urls http://a:1 \
                 --listen-metrics-urls http://127.0.0.1:2,https://10.0.0.1:2,https://10.0.0.2:2";
-    let flags = of(line, &[]).unwrap().flags.join(" ");
-    let expected = "--set listen-metrics=10.0.0.1:2 --set listen-metrics-tls=true \
-                    --set listen-metrics-also=[\"10.0.0.2:2\"] \
-                    --set listen-metrics-plain=[\"127.0.0.1:2\"] --advertise-client http://a:1";
-    assert!(flags.contains(expected), "{flags}");
-    // With `--auto-tls` and only `http://` listen URLs, kvraft still uses TLS, so the advertised
-    // `http://` scheme is dropped.
-    let line = "--auto-tls --listen-client-urls http://a:1 --advertise-client-urls http://a:1";
-    let flags = of(line, &[]).unwrap().flags.join(" ");
-    assert!(flags.contains("--advertise-client a:1"), "{flags}");
+    let expected = [
+        "auto-tls=true",
+        "listen-client=10.0.0.1:1",
+        "listen-client-plain=['127.0.0.1:1']",
+        "listen-metrics=10.0.0.1:2",
+        "listen-metrics-tls=true",
+        "listen-metrics-also=['10.0.0.2:2']",
+        "listen-metrics-plain=['127.0.0.1:2']",
+    ];
+    let Translated { flags, notes, .. } = assert_sets(line, &expected);
+    assert_eq!((flags.advertise_client.as_deref(), notes.len()), (Some("http://a:1"), 0));
+}
+
+#[test]
+fn certificate_without_an_https_url_keeps_tls_and_drops_the_advertised_scheme() {
+    let line = "--auto-tls --listen-client-urls http://127.0.0.1:1 \
+                --advertise-client-urls http://a:1 --listen-metrics-urls http://10.0.0.1:2";
+    let expected = ["auto-tls=true", "listen-client=127.0.0.1:1", "listen-metrics=10.0.0.1:2"];
+    let Translated { flags, notes, .. } = assert_sets(line, &expected);
+    assert_eq!((flags.advertise_client.as_deref(), notes.len()), (Some("a:1"), 1));
 }
 
 /// Setup guides for etcd often list both strong and weak cipher suites. kvraft lacks the weak ones
@@ -164,14 +177,12 @@ fn addresses_keep_their_schemes() {
 fn weak_cipher_suites_are_left_out() {
     let good = "TLS_AES_128_GCM_SHA256";
     let weak = "TLS_RSA_WITH_AES_128_GCM_SHA256";
-    for (suites, used, note_count) in [
-        (format!("{weak},{good}"), format!("[\"{good}\"]"), 1),
-        (weak.to_owned(), format!("[\"{weak}\"]"), 0),
-        (format!("{good},X"), format!("[\"{good}\", \"X\"]"), 0),
-    ] {
-        let Translated { flags, notes, .. } =
-            of(&format!("--cipher-suites {suites}"), &[]).unwrap();
-        assert_eq!(flags.last(), Some(&format!("cipher-suites={used}")));
+    for (suites, used, note_count) in
+        [([weak, good], &[good][..], 1), ([weak, ""], &[weak], 0), ([good, "X"], &[good, "X"], 0)]
+    {
+        let line = format!("--cipher-suites {}", suites.join(","));
+        let Translated { file, notes, .. } = of(&line, &[]).unwrap();
+        assert_eq!(file.cipher_suites, used);
         assert_eq!(notes.len(), note_count, "{notes:?}");
     }
 }
@@ -179,12 +190,10 @@ fn weak_cipher_suites_are_left_out() {
 #[test]
 fn redundant_settings_are_dropped() {
     let line = "--listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:0";
-    let flags = of(line, &[]).unwrap().flags.join(" ");
-    assert!(flags.ends_with("--listen-client 127.0.0.1:0 --initial-cluster-token etcd-cluster"));
+    assert_eq!(assert_sets(line, &["listen-client=127.0.0.1:0"]).flags.advertise_client, None);
     let line = "--peer-cert-file a --peer-key-file b --peer-client-key-file b \
                 --peer-client-cert-file";
-    let flags = of(&format!("{line} a"), &[]).unwrap().flags.join(" ");
-    assert!(flags.ends_with("--set peer-cert-file=a --set peer-key-file=b"), "{flags}");
+    assert_sets(&format!("{line} a"), &["peer-cert-file=a", "peer-key-file=b"]);
     let error = of(&format!("{line} c"), &[]).unwrap_err().to_string();
     assert!(error.contains("'peer-cert-file' is also used for outgoing"), "{error}");
 }
@@ -197,36 +206,48 @@ fn numbers_keep_their_meaning() {
         ("--auto-compaction-retention=500ms", "auto-compaction=500ms"),
         ("--corrupt-check-time=5m", "corrupt-check-interval=300000ms"),
         ("--experimental-corrupt-check-time=1s", "corrupt-check-interval=1000ms"),
-        ("--corrupt-check-time=0s", "etcd-cluster"),
-        ("--corrupt-check-time=-1s", "etcd-cluster"),
-        ("--log-level=warning", "warn"),
-        ("--auto-compaction-retention=0h", "etcd-cluster"),
+        ("--corrupt-check-time=0s", ""),
+        ("--corrupt-check-time=-1s", ""),
+        ("--log-level=warning", "log-level=warn"),
+        ("--tls-min-version=TLS1.3", "tls-min-version=TLS1.3"),
+        ("--auto-compaction-retention=0h", ""),
         ("--quota-backend-bytes=-1", "limits.quota=off"),
         ("--max-request-bytes=33554432", "limits.max-request-bytes=33554432"),
         ("--retained-entries=200000", "limits.retained-entries=200000"),
         ("--retained-size=2GiB", "limits.retained-size=2GiB"),
         ("--max-txn-ops=10000", "limits.max-txn-ops=10000"),
-        ("--watch-progress-notify-interval=0s", "etcd-cluster"),
-        ("--watch-progress-notify-interval=50ms", "progress-notify-interval=100ms"),
-        ("--auto-compaction-mode revision --auto-compaction-retention 5", "=5 revisions"),
-        ("--auth-token jwt,priv-key=k,ttl=1h30m", "auth-token=jwt,priv-key=k,ttl=5400000ms"),
-        ("--auto-compaction-mode revision --auto-compaction-retention 1s", "=1000000000 revisions"),
+        ("--watch-progress-notify-interval=0s", ""),
+        ("--watch-progress-notify-interval=50ms", "limits.watch-progress-notify-interval=100ms"),
+        (
+            "--auto-compaction-mode revision --auto-compaction-retention 5",
+            "auto-compaction=5 revisions",
+        ),
+        (
+            "--auth-token jwt,sign-method=RS256,priv-key=k,ttl=1h30m",
+            "auth-token=jwt,sign-method=RS256,priv-key=k,ttl=5400000ms",
+        ),
+        (
+            "--auto-compaction-mode revision --auto-compaction-retention 1s",
+            "auto-compaction=1000000000 revisions",
+        ),
         ("--auth-token simple,ttl=5m", "auth-token=simple"),
-        ("--watch-progress-notify-interval=0", "etcd-cluster"),
+        ("--watch-progress-notify-interval=0", ""),
         ("--grpc-keepalive-interval 2h0m0s", "grpc-keepalive-interval=7200000ms"),
         ("--grpc-keepalive-interval 0", "grpc-keepalive-interval=0ms"),
         ("--grpc-keepalive-interval -1s", "grpc-keepalive-interval=0ms"),
         ("--grpc-keepalive-timeout 1us", "grpc-keepalive-timeout=1ms"),
-        ("--auth-token-ttl 0", "etcd-cluster"),
+        ("--auth-token-ttl 0", ""),
         ("--enable-grpc-gateway=f", "enable-grpc-gateway=false"),
         ("--cors http://a:1 --cors http://b:1,*", "cors=[\"http://b:1\", \"*\"]"),
-        ("--cors=", "etcd-cluster"),
+        ("--cors=", ""),
         ("--peer-skip-client-san-verification", "peer-skip-client-san-verification=true"),
-        ("--experimental-peer-skip-client-san-verification=1", "client-san-verification=true"),
+        (
+            "--experimental-peer-skip-client-san-verification=1",
+            "peer-skip-client-san-verification=true",
+        ),
         ("--host-whitelist a,b", "host-whitelist=[\"a\", \"b\"]"),
     ] {
-        let flags = of(line, &[]).unwrap().flags;
-        assert!(flags.last().is_some_and(|flag| flag.ends_with(expected)), "{flags:?}");
+        assert_sets(line, &Vec::from_iter(Some(expected).filter(|it| !it.is_empty())));
     }
 }
 
@@ -244,7 +265,7 @@ fn durations_in_a_file_may_be_nanoseconds() {
         "watch-progress-notify-interval",
     ] {
         let expected = of(&format!("--{key} 1500ms"), &[]).unwrap();
-        assert!(expected.flags.last().unwrap().ends_with("=1500ms"), "{key}: {expected:?}");
+        assert!(expected.file.to_toml().contains(r#"= "1500ms""#), "{key}: {expected:?}");
         for value in ["1500000000", "1.5e9", "1.5s"] {
             std::fs::write(&path, format!("{key}: {value}")).unwrap();
             let found = of(&format!("--config-file {}", path.display()), &[]).unwrap();
@@ -257,17 +278,16 @@ fn durations_in_a_file_may_be_nanoseconds() {
 fn existing_cluster_state_joins() {
     let line = "--name b --initial-cluster-state existing \
                 --initial-cluster a=https://a:2380,b=https://b:2380";
-    let flags = of(line, &[]).unwrap().flags.join(" ");
-    assert!(flags.ends_with("--join a:2379 --join-peers a:2380"), "{flags}");
+    assert_has(&of(line, &[]).unwrap(), &["join=['a:2379']", "join-peers=['a:2380']"]);
 }
 
 #[test]
 fn member_may_have_several_addresses_and_a_numeric_name() {
     let line = "--name 0 --initial-cluster 0=http://a:2380,1=http://b:2380,0=http://c:2380";
-    let Translated { flags, notes, .. } = of(line, &[]).unwrap();
-    let expected =
-        "members=[{name = \"0\", peer = \"a:2380,c:2380\"}, {name = \"1\", peer = \"b:2380\"}]";
-    assert_eq!(flags.last().map(String::as_str), Some(expected));
+    let translated = of(line, &[]).unwrap();
+    let expected = "members=[{name = '0', peer = 'a:2380,c:2380'}, {name = '1', peer = 'b:2380'}]";
+    assert_has(&translated, &[expected]);
+    let notes = translated.notes;
     assert!(notes.is_empty(), "{notes:?}");
 }
 
@@ -279,6 +299,10 @@ fn errors_name_the_unsupported_flag() {
         ("--listen-client-urls 10.0.0.1:2379", "such as http://"),
         ("--listen-client-urls http://10.0.0.1:x", "such as http://"),
         ("--listen-client-urls unixs://s", "has unixs:// but there is no certificate"),
+        ("--listen-client-urls http://:2379", "--listen-client-urls: \":2379\" is not a valid"),
+        ("--advertise-client-urls http://:2379", "is not HOST:PORT"),
+        ("--max-txn-ops many", "--max-txn-ops: invalid type"),
+        ("--check-config --print-config", "cannot be used with"),
         ("--enable-v2", "there is no v2 API"),
         ("--experimental-enable-v2v3 /v2", "there is no v2 API"),
         ("--listen-metrics-urls https://10.0.0.1:1", "set 'cert-file' or 'auto-tls'"),
@@ -311,8 +335,7 @@ fn harmless_flags_are_accepted_with_a_warning() {
         "-vv --",
         "--peer-election-timeout=5",
     ] {
-        let Translated { flags, notes, .. } = of(line, &[]).unwrap();
-        assert_eq!((flags, notes.len()), (of("", &[]).unwrap().flags, 1), "{line}");
+        assert_eq!(assert_sets(line, &[]).notes.len(), 1, "{line}");
     }
 }
 
@@ -325,7 +348,7 @@ fn settings_that_break_clients_fail_the_check_until_there_is_data() {
         ("--enable-v2 --initial-cluster-state existing --initial-cluster a=http://a:1", &[], true),
         ("--discovery-srv example.com", &[], false),
         ("", &[("ETCD_ENABLE_V2", "true")], true),
-        ("--auto-tls --listen-client-urls http://a:1", &[], true),
+        ("--auto-tls --listen-client-urls http://10.0.0.1:1", &[], true),
     ];
     for (line, environment, starts) in cases {
         of(&format!("{data_dir} {line} --check-config"), environment).unwrap_err();
@@ -348,8 +371,7 @@ fn settings_that_break_clients_fail_the_check_until_there_is_data() {
 fn request_limit_above_its_ceiling_is_lowered_with_a_warning() {
     for (key, ceiling) in [("max-request-bytes", 32 << 20), ("max-txn-ops", 65_536)] {
         let line = format!("--{key}={}", ceiling + 1);
-        let Translated { flags, notes, .. } = of(&line, &[]).unwrap();
-        assert_eq!(flags.last(), Some(&format!("limits.{key}={ceiling}")));
+        let Translated { notes, .. } = assert_sets(&line, &[&format!("limits.{key}={ceiling}")]);
         assert!(notes[0].contains(&format!("--{key} can be at most {ceiling}")), "{notes:?}");
         of(&format!("{line} --check-config"), &[]).unwrap_err();
     }

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use kvraft_base::units::parse_duration;
-use kvraft_client::diagnosis::without_credentials;
-use kvraft_server::UnixUrl;
+use kvraft_base::{Address, units::parse_duration, without_credentials};
+use kvraft_server::{MemberEntry, UnixUrl, group_members};
 
 use super::Given;
 
@@ -30,13 +29,16 @@ pub(super) fn urls(Given { value, label, .. }: &Given) -> Result<Vec<Url>> {
     if all.is_empty() { Err(invalid_url(label, value)) } else { Ok(all) }
 }
 
-/// Names and addresses of `NAME=URL,…`.
-pub(super) fn members(Given { value, label, .. }: &Given) -> Result<Vec<(String, String)>> {
+/// Parses `NAME=URL,…`. A name that is repeated has several addresses.
+pub(super) fn members(Given { value, label, .. }: &Given) -> Result<Vec<MemberEntry>> {
     let member = |member: &str| match member.split_once('=') {
-        Some((name, text)) => Ok((name.to_owned(), url(label, text)?.address)),
+        Some((name, text)) => {
+            let peer = url(label, text)?.address;
+            Ok(MemberEntry { id: None, name: name.to_owned(), peer, client: String::new() })
+        }
         None => bail!("{label} must be NAME=URL,…, not '{member}'"),
     };
-    list(value).map(member).collect()
+    Ok(group_members(&list(value).map(member).collect::<Result<Vec<_>>>()?, None))
 }
 
 /// Splits at commas and trims whitespace, including the newlines found in YAML files.
@@ -48,19 +50,18 @@ fn url(label: &str, text: &str) -> Result<Url> {
     if let Ok(url) = text.parse::<UnixUrl>() {
         return Ok(Url { address: url.to_string(), has_tls: url.has_tls(), is_unix: true });
     }
-    let (scheme, rest) = text.split_once("://").ok_or_else(|| invalid_url(label, text))?;
-    let has_tls = match scheme.to_ascii_lowercase().as_str() {
-        "https" => true,
-        "http" => false,
-        _ => return Err(invalid_url(label, text)),
+    let public = without_credentials(text);
+    let url = Address::new(&public);
+    let scheme = url.scheme.map(str::to_ascii_lowercase);
+    let (Some(scheme @ ("http" | "https")), Some(_)) = (scheme.as_deref(), url.host_and_port())
+    else {
+        return Err(invalid_url(label, text));
     };
-    let address = without_credentials(rest.trim_end_matches('/'));
-    match address.rsplit_once(':') {
-        Some((_, port)) if port.parse::<u16>().is_ok() => {
-            Ok(Url { address, has_tls, is_unix: false })
-        }
-        _ => Err(invalid_url(label, text)),
-    }
+    Ok(Url {
+        address: url.target.trim_end_matches('/').to_owned(),
+        has_tls: scheme == "https",
+        is_unix: false,
+    })
 }
 
 fn invalid_url(label: &str, text: &str) -> anyhow::Error {

@@ -12,11 +12,9 @@ mod render;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use kvraft_base::shell::quote;
-use kvraft_bootstrap::is_local_address;
+use kvraft_base::{Address, shell::quote};
 use kvraft_client::{
     Client, Error, NewMember,
-    diagnosis::without_scheme,
     proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader},
 };
 
@@ -204,11 +202,11 @@ fn hint_if_unknown(error: Error, flags: &str) -> anyhow::Error {
 
 /// The command that starts the member that was added.
 fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
-    let (host, port) = args.peer.rsplit_once(':').context("the peer address lacks a port")?;
+    let (host, port) =
+        Address::new(&args.peer).host_and_port().context("the peer address lacks a port")?;
     let client = match &args.client {
         Some(client) => client.clone(),
         None => {
-            let port: u16 = port.parse().context("the peer address lacks a port")?;
             format!("{host}:{}", port.checked_sub(1).filter(|port| *port != 0).unwrap_or(2379))
         }
     };
@@ -234,7 +232,7 @@ fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
 /// server could not reach this command's endpoints, or if a coordinator is used.
 fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     let given = args.common.connection.endpoints();
-    let is_local = |address: &String| is_local_address(without_scheme(address));
+    let is_local = |address: &String| Address::new(address).is_local();
     let is_elsewhere = !is_local(&args.peer) && given.iter().all(is_local);
     if !is_elsewhere && !args.common.connection.has_coordinator() {
         return given;
@@ -247,7 +245,7 @@ fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
 
 /// The listen address for an advertised address. A host name maps to all interfaces.
 fn listen_address(address: &str) -> String {
-    match (address.parse::<std::net::SocketAddr>(), address.rsplit_once(':')) {
+    match (address.parse::<std::net::SocketAddr>(), Address::new(address).host_and_port()) {
         (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
         _ => address.to_owned(),
     }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_base::{Address, without_scheme};
 use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings, diagnosis::without_credentials};
 use kvraft_net::control::ClusterStatus;
 
@@ -326,33 +327,30 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
 }
 
-/// Parses `host:port`, stripping an optional `http://` and any credentials.
-pub(crate) fn parse_address(text: &str) -> Result<String, String> {
+/// Parses `host:port`, and strips the scheme and any credentials. A member's certificates determine
+/// whether TLS is used.
+pub(crate) fn parse_member_address(text: &str) -> Result<String, String> {
     let text = without_credentials(text);
-    let address = text.strip_prefix("http://").unwrap_or(&text).trim_end_matches('/');
-    match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>())) {
-        Some((host, Ok(port))) if !host.is_empty() && port != 0 => Ok(address.to_owned()),
+    let address = without_scheme(&text);
+    match Address::new(address).host_and_port() {
+        Some((host, port)) if !host.is_empty() && port != 0 => Ok(address.to_owned()),
         _ => Err(format!("{text:?} is not HOST:PORT")),
     }
 }
 
 /// Parses the address of a coordinator or tracing server. An `https://` prefix selects TLS.
 pub(crate) fn parse_service(text: &str) -> Result<String, String> {
-    match text.strip_prefix("https://") {
-        Some(address) => Ok(format!("https://{}", parse_address(address)?)),
-        None => parse_address(text),
+    match Address::new(text).scheme {
+        Some("https") => parse_client_address(text),
+        _ => parse_member_address(text),
     }
-}
-
-/// Parses a member's address and strips the scheme. The member's certificates determine whether TLS
-/// is used.
-pub(crate) fn parse_member_address(text: &str) -> Result<String, String> {
-    parse_address(text.strip_prefix("https://").unwrap_or(text))
 }
 
 /// Parses a member's client address. Keeps the scheme, because it is advertised as given.
 pub(crate) fn parse_client_address(text: &str) -> Result<String, String> {
     let address = parse_member_address(text)?;
-    let scheme = text.split_once("://").map(|(scheme, _)| format!("{scheme}://"));
-    Ok(scheme.unwrap_or_default() + &address)
+    Ok(match Address::new(text).scheme {
+        Some(scheme) => Address::new(&address).to_url(scheme),
+        None => address,
+    })
 }

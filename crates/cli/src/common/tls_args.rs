@@ -4,9 +4,6 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use kvraft_client::{Builder, TlsSettings};
-use kvraft_server::ConfigFile;
-
-use super::config_file::overlay;
 
 /// A client's TLS flags, as in etcdctl.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -94,74 +91,5 @@ impl ServiceTls {
         let files = [&mut tls.cert_file, &mut tls.key_file, &mut tls.trusted_ca_file];
         files.into_iter().flatten().for_each(|file| *file = directory.join(&file));
         Ok(tls)
-    }
-}
-
-/// A server's TLS flags, as in etcd.
-#[derive(clap::Args, Debug)]
-pub(crate) struct ServerTls {
-    /// Serve clients over TLS only, with this certificate
-    #[arg(long, value_name = "FILE")]
-    cert_file: Option<PathBuf>,
-    /// The private key of --cert-file
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-    /// Require client certificates signed by a CA in this file
-    #[arg(long, value_name = "FILE")]
-    trusted_ca_file: Option<PathBuf>,
-    /// Use the common name of a client's certificate as its user name; requires --trusted-ca-file
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    client_cert_auth: Option<bool>,
-    /// Revocation list for client certificates
-    #[arg(long, value_name = "FILE")]
-    client_crl_file: Option<PathBuf>,
-    /// As in etcd: without --cert-file, serve clients over TLS with a self-signed certificate that
-    /// cannot be verified
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    auto_tls: Option<bool>,
-    /// Use only TLS with other servers, with this certificate
-    #[arg(long, value_name = "FILE")]
-    peer_cert_file: Option<PathBuf>,
-    /// The private key of --peer-cert-file
-    #[arg(long, value_name = "FILE")]
-    peer_key_file: Option<PathBuf>,
-    /// Verify the certificates of other servers against the CAs in this file
-    #[arg(long, value_name = "FILE")]
-    peer_trusted_ca_file: Option<PathBuf>,
-    /// As in etcd: require certificates from other servers. Implied by --peer-cert-file
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    peer_client_cert_auth: Option<bool>,
-    /// Revocation list for the certificates of other servers
-    #[arg(long, value_name = "FILE")]
-    peer_crl_file: Option<PathBuf>,
-    /// Common names allowed in the certificates of other servers. Without it, a certificate must
-    /// name its source address or a member's host
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    peer_cert_allowed_cn: Option<Vec<String>>,
-    /// As in etcd: admit any certificate of the CA as another server, even a client's
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    peer_skip_client_san_verification: Option<bool>,
-    /// As in etcd: without --peer-cert-file, use TLS with other servers, and trust any certificate
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    peer_auto_tls: Option<bool>,
-    /// Allow only these cipher suites, for clients and servers [default: all secure ones]
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    cipher_suites: Option<Vec<String>>,
-    /// Minimum TLS version [default: TLS1.2]
-    #[arg(long, value_name = "VERSION")]
-    tls_min_version: Option<String>,
-    /// Maximum TLS version [default: TLS1.3]
-    #[arg(long, value_name = "VERSION")]
-    tls_max_version: Option<String>,
-}
-
-impl ServerTls {
-    /// Overrides the file's settings with the given flags.
-    pub(crate) fn apply(&self, file: &mut ConfigFile) {
-        overlay!(file, self; cert_file, key_file, trusted_ca_file, client_crl_file);
-        overlay!(file, self; peer_cert_file, peer_key_file, peer_trusted_ca_file, peer_crl_file);
-        overlay!(file, self; client_cert_auth, peer_client_cert_auth, auto_tls, peer_auto_tls);
-        overlay!(file, self; peer_cert_allowed_cn, cipher_suites, tls_min_version, tls_max_version);
-        overlay!(file, self; peer_skip_client_san_verification);
     }
 }

@@ -32,7 +32,7 @@ use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_chaos::{LocalCluster, LocalServer, ReservedPort, RestartOutcome, RestartRequest};
 use kvraft_launcher::addresses;
-use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig, ServerOptions};
+use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use self::{
@@ -171,18 +171,17 @@ async fn launch(
     let members = members(directory, args)?;
     let configure = |member| configure(member, &members, directory, args);
     let mut configs = members.iter().map(configure).collect::<Result<Vec<_>>>()?;
-    super::root_password::warn_of_unused(&configs[0].1);
+    super::root_password::warn_of_unused(&configs[0].options);
     let has_proxies = members[0].behind_proxy.is_some();
-    let mut services = Services::start(&args.services, &configs[0].0, has_proxies, screen).await?;
-    for (member, (config, options)) in members.iter().zip(&mut configs) {
+    let mut services = Services::start(&args.services, &configs[0], has_proxies, screen).await?;
+    for (member, config) in members.iter().zip(&mut configs) {
         services.apply(config);
         // Written at each start, because ports may have changed.
         let path = &member.files.config;
-        let file = ConfigFile { options: options.clone(), ..ConfigFile::from(&*config) };
-        let text = format!("# Written by `kvraft cluster`.\n{}", file.to_toml());
+        let text = format!("# Written by `kvraft cluster`.\n{}", config.to_toml());
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let tracing_server = configs[0].0.tracing_server.clone();
+    let tracing_server = configs[0].tracing_server.clone();
     let served =
         serve(&members, args, &mut services, tracing_server, directory, screen, stop).await;
     served.and(services.stop(screen).await)
@@ -224,7 +223,7 @@ fn configure(
     all: &[Member],
     directory: &ClusterDirectory,
     args: &ClusterArgs,
-) -> Result<(ServerConfig, ServerOptions)> {
+) -> Result<ServerConfig> {
     let [client, peer] = member.listen_addresses();
     let mut config = ServerConfig::alone(member.files.data.clone(), client, peer);
     config.member = MemberId(member.number);
@@ -245,8 +244,7 @@ fn configure(
         file.set("log-level=error")?;
     }
     args.tuning.apply(&mut file)?;
-    let options = std::mem::take(&mut file.options);
-    Ok((file.resolve()?, options))
+    Ok(file.resolve()?)
 }
 
 /// Starts the servers, monitors them, and finally stops them.

@@ -4,24 +4,27 @@ mod local_defaults;
 mod systemd;
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::ExitCode,
-    time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use kvraft_base::id_text;
-use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
+use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, parse_id, parse_member};
 use kvraft_client::diagnosis::without_credentials;
 use kvraft_migrate::restore_from;
 use kvraft_server::{
-    ConfigFile, MemberEntry, ServerConfig, Severity, UnixUrl, describe_listen, log_unfiltered,
-    parse_listen_address, parse_time,
+    ConfigFile, MemberEntry, ServerConfig, Severity, UnixUrl, describe_listen, group_members,
+    log_unfiltered, parse_listen_address,
 };
 use tokio::io::AsyncReadExt as _;
 
-use super::{root_password, tuning::Tuning};
+use super::{
+    root_password,
+    setting_flags::{FlagList, SettingFlags},
+    tuning::Tuning,
+};
 use crate::{
     common::{
         config_file::{ConfigArgs, overlay},
@@ -29,7 +32,7 @@ use crate::{
         connection::{parse_client_address, parse_member_address, parse_service},
         panics,
         signals::Stop,
-        tls_args::{ClientTls, ServerTls},
+        tls_args::ClientTls,
         user_args::ClientUser,
     },
     output,
@@ -129,10 +132,6 @@ pub(crate) struct ServerArgs {
     /// starts only once all initial members are running
     #[arg(long)]
     auto_rejoin: bool,
-    /// Preference for this server as the leader: the highest wins, and with 0 it leads only if no
-    /// other member can [default: 1]
-    #[arg(long, value_name = "0-255")]
-    leader_priority: Option<u8>,
     /// Keep the cluster version from rising above this one, so that an upgrade can be rolled back.
     /// Older releases reject the flag, but ignore the variable [default: 0, no hold]
     #[arg(long, env = "KVRAFT_HOLD_CLUSTER_VERSION", value_name = "VERSION")]
@@ -144,12 +143,8 @@ pub(crate) struct ServerArgs {
     /// they need another than this server speaks
     #[arg(long, value_name = "HOST:PORT,…", value_parser = |text: &str| parse_list(text, parse_client_address))]
     advertise_client: Option<String>,
-    /// Timeout for a request [default: 5s plus two election timeouts]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    request_timeout: Option<Duration>,
-    /// This server's name in traces: one word [default: server followed by its id]
-    #[arg(long, value_name = "NAME")]
-    tracing_identity: Option<String>,
+    #[command(flatten)]
+    settings: SettingFlags<Self>,
     #[command(flatten)]
     tuning: Tuning,
     /// Stop cleanly when standard input closes; for use by a parent process
@@ -157,31 +152,80 @@ pub(crate) struct ServerArgs {
     stop_on_stdin_close: bool,
     /// Print the configuration in the file format, with unset keys as comments, and exit
     #[arg(long)]
-    print_config: bool,
+    pub(super) print_config: bool,
     /// Check whether the server could start with this configuration and its data directory, and
     /// exit
     #[arg(long, conflicts_with = "print_config")]
-    check_config: bool,
+    pub(super) check_config: bool,
     #[command(flatten, next_help_heading = "TLS")]
-    tls: ServerTls,
+    tls: SettingFlags<Tls>,
     #[command(flatten, next_help_heading = "TLS with --join, if not as for this server's clients")]
     join_tls: ClientTls,
     #[command(flatten, next_help_heading = "Login with --join, where authentication is on")]
     join_user: ClientUser,
-    /// Whether these flags were translated from etcd's.
-    #[arg(skip)]
-    pub(super) is_from_etcd: bool,
+}
+
+impl FlagList for ServerArgs {
+    const FLAGS: &[(&str, &str)] =
+        &[("leader-priority", "0-255"), ("request-timeout", "TIME"), ("tracing-identity", "NAME")];
+}
+
+/// A server's TLS flags, as in etcd.
+#[derive(Debug)]
+struct Tls;
+
+impl FlagList for Tls {
+    const FLAGS: &[(&str, &str)] = &[
+        ("cert-file", "FILE"),
+        ("key-file", "FILE"),
+        ("trusted-ca-file", "FILE"),
+        ("client-cert-auth", "BOOL"),
+        ("client-crl-file", "FILE"),
+        ("auto-tls", "BOOL"),
+        ("peer-cert-file", "FILE"),
+        ("peer-key-file", "FILE"),
+        ("peer-trusted-ca-file", "FILE"),
+        ("peer-client-cert-auth", "BOOL"),
+        ("peer-crl-file", "FILE"),
+        ("peer-cert-allowed-cn", "NAMES"),
+        ("peer-skip-client-san-verification", "BOOL"),
+        ("peer-auto-tls", "BOOL"),
+        ("cipher-suites", "NAMES"),
+        ("tls-min-version", "VERSION"),
+        ("tls-max-version", "VERSION"),
+    ];
+}
+
+pub(super) const HOLD_KEY: &str = "hold-cluster-version";
+
+impl ServerArgs {
+    /// Applies `--hold-cluster-version` or its variable.
+    pub(super) fn apply_hold(&self, file: &mut ConfigFile) -> Result<()> {
+        match self.hold_cluster_version.as_deref() {
+            None | Some("") => Ok(()),
+            Some(version) => Ok(file.options.set(HOLD_KEY, version)?),
+        }
+    }
 }
 
 /// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let reserved_ports = local_defaults::apply(&mut args, Path::new(""))?;
-    let mut bootstrap = resolve(&args)?;
+    run_on(resolve(&args)?, &args, reserved_ports).await
+}
+
+/// As [`run`], with settings that are already applied to `bootstrap`.
+pub(super) async fn run_on(
+    mut bootstrap: Bootstrap,
+    args: &ServerArgs,
+    reserved_ports: Vec<TcpListener>,
+) -> Result<ExitCode> {
+    let resolved = bootstrap.resolve()?;
     if args.print_config {
-        output::print(bootstrap.to_toml()?.as_bytes())?;
+        output::print(resolved.to_toml()?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let config = bootstrap.config();
+    let config = &resolved.config;
     kvraft_server::start_logs(config.log_format, &config.log_level)?;
     root_password::warn_of_unused(&bootstrap.options);
     if args.check_config {
@@ -189,13 +233,13 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         output::print(check(&bootstrap)?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    if bootstrap.check_data_dir()? && !args.join.is_empty() {
+    if resolved.check_data_dir()? && !args.join.is_empty() {
         let directory = config.data_dir.display();
         let member = describe_member(config);
         let warning = format!("--join is ignored: {directory} already belongs to {member}");
         log_unfiltered(Severity::Warning, &warning);
     }
-    if *bootstrap.origin() == Origin::Cluster {
+    if resolved.origin == Origin::Cluster {
         let user = args.join_user.login()?.map(|(name, password)| (name, password.0));
         bootstrap.login = Login { tls: args.join_tls.settings(), user };
     }
@@ -204,19 +248,17 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     kvraft_server::raise_open_files_limit();
     kvraft_server::use_small_pages();
     let mut stop = Stop::listen();
-    let is_adopting = kvraft_server::holds_etcd_data(&bootstrap.config().data_dir);
-    let awaits_members = is_adopting || bootstrap.may_restore();
+    let is_adopting = kvraft_server::holds_etcd_data(&config.data_dir);
+    let may_restore = resolved.origin != Origin::Data && config.options.restore_from.is_set();
     let start = async {
         bootstrap.restore(restore_from::read_backup).await?;
-        bootstrap.join().await?;
-        drop(reserved_ports);
-        bootstrap.start().await
+        bootstrap.start_on(reserved_ports).await
     };
     let running = tokio::select! {
         running = start => running?,
         never = systemd::extend_start_timeout() => match never {},
         _ = stop.recv() => {
-            ensure!(awaits_members, "stopped while starting");
+            ensure!(is_adopting || may_restore, "stopped while starting");
             return Ok(ExitCode::SUCCESS);
         }
     };
@@ -239,14 +281,15 @@ fn check(bootstrap: &Bootstrap) -> Result<String> {
     if plan.restores() {
         restore_from::check_backup(&bootstrap.options)?;
     }
-    let config = bootstrap.config();
+    let resolved = bootstrap.resolve()?;
+    let config = &resolved.config;
     let has_etcd_data = kvraft_server::holds_etcd_data(&config.data_dir);
-    let state = match bootstrap.check_data_dir()? {
+    let state = match resolved.check_data_dir()? {
         true if has_etcd_data => "has etcd's data",
         true => "has data",
         false => "is new",
     };
-    let member = match bootstrap.origin() {
+    let member = match resolved.origin {
         _ if has_etcd_data => "the member in etcd's data".to_owned(),
         _ if plan.restores() => "a member of the restored cluster".to_owned(),
         Origin::Data | Origin::Settings => describe_member(config),
@@ -267,15 +310,15 @@ fn describe_member(config: &ServerConfig) -> String {
 
 /// Builds the startup configuration. Flags override the `--config` file, or the defaults if no file
 /// is given.
-pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
+fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     let config_path = args.config.path("server.toml");
     let mut file = match &config_path {
         Some(path) if args.config.config_dir.is_some() => ConfigFile::read_shared(path)?,
         Some(path) => ConfigFile::read(path)?,
         None => default_settings(args),
     };
-    overlay!(file, args; member, name, data_dir, listen_client, listen_peer);
-    overlay!(file, args; request_timeout, coord, tracing_identity, leader_priority);
+    overlay!(file, args; member, name, data_dir, listen_client, listen_peer, coord);
+    args.settings.apply(&mut file)?;
     file.cluster = args.cluster_id.or(file.cluster);
     file.cluster_token = args.initial_cluster_token.clone().or(file.cluster_token);
     if !args.join.is_empty() {
@@ -286,36 +329,35 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     }
     file.learner |= args.learner;
     file.auto_rejoin |= args.auto_rejoin;
-    args.tls.apply(&mut file);
+    args.tls.apply(&mut file)?;
     if !args.initial_cluster.is_empty() {
         file.join.clear();
         let own_name = if args.member.is_some() { None } else { args.name.as_deref() };
         file.members = group_members(&args.initial_cluster, own_name);
     }
-    if args.is_from_etcd {
-        file.options.member_directory = true;
-        file.options.founds_with_majority = true;
-    }
-    if let Some(version) = args.hold_cluster_version.as_deref().filter(|it| !it.is_empty()) {
-        file.options.set("hold-cluster-version", version)?;
-    }
+    args.apply_hold(&mut file)?;
     args.tuning.apply(&mut file)?;
-    remove_credentials(&mut file);
-    root_password::apply_variables(&mut file.options)?;
-    restore_from::check_options(&file.options)?;
     let flags = Flags {
         uses_defaults: config_path.is_none(),
         config_path,
         member: args.member,
         has_cluster: args.cluster_id.is_some() || args.initial_cluster_token.is_some(),
-        is_from_etcd: args.is_from_etcd,
+        is_from_etcd: false,
         has_members: !args.initial_cluster.is_empty(),
         has_coord: args.coord.is_some(),
         advertise_peer: args.advertise_peer.clone(),
         advertise_client: args.advertise_client.clone(),
         is_print_only: args.print_config,
     };
-    Ok(Bootstrap::with_flags(file, &flags)?)
+    bootstrap(file, flags)
+}
+
+/// Completes the settings from the environment, and validates them.
+pub(super) fn bootstrap(mut file: ConfigFile, flags: Flags) -> Result<Bootstrap> {
+    remove_credentials(&mut file);
+    root_password::apply_variables(&mut file.options)?;
+    restore_from::check_options(&file.options)?;
+    Ok(Bootstrap::with_flags(file, flags)?)
 }
 
 /// Removes any password from the addresses that the server dials, because it logs them.
@@ -330,11 +372,7 @@ fn remove_credentials(file: &mut ConfigFile) {
 fn default_settings(args: &ServerArgs) -> ConfigFile {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let peer = args.listen_peer.unwrap_or_else(|| address(2380));
-    let config = ServerConfig::alone("kvraft-data".into(), address(2379), peer);
-    let mut file = ConfigFile::from(&config);
-    file.cluster = None;
-    // Its default depends on the election timeout, which a flag may lower.
-    file.fail_over_jitter = None;
+    let mut file = ConfigFile::alone("kvraft-data".into(), address(2379), peer);
     file.member = args.name.is_none().then_some(1);
     let token_makes_id = args.name.is_some() && args.initial_cluster_token.is_some();
     for member in &mut file.members {

@@ -1,30 +1,19 @@
 //! Flags that `kvraft server` and `kvraft cluster` share.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use kvraft_server::{
-    ConfigError, ConfigFile, LogFormat, Retention, Setting, SettingKind, parse_size_or_off,
-    parse_time,
-};
+use kvraft_server::{ConfigError, ConfigFile, LogFormat, Setting, SettingKind};
 
+use super::setting_flags::{FlagList, SettingFlags};
 use crate::common::{config_file::overlay, connection::parse_service};
 
 /// Timing, compaction, logging and diagnostics.
 #[derive(clap::Args, Debug)]
 pub(super) struct Tuning {
-    /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
-    /// 100ms]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    heartbeat_interval: Option<Duration>,
-    /// How long a follower waits for the leader before starting an election [default: 1s]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    election_timeout: Option<Duration>,
-    /// History to keep, such as 8h or "10000 revisions"; older revisions are compacted [default:
-    /// keep all]
-    #[arg(long, value_name = "RETENTION")]
-    auto_compaction: Option<Retention>,
+    #[command(flatten)]
+    settings: SettingFlags<Self>,
     /// Send traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
@@ -34,27 +23,26 @@ pub(super) struct Tuning {
     /// Log format [default: text]
     #[arg(long, value_parser = log_format_parser())]
     pub(super) log_format: Option<LogFormat>,
-    /// Log level: error, warn, info, debug, trace, or a filter [default: info]
-    #[arg(long, value_name = "FILTER")]
-    log_level: Option<String>,
-    /// Record each server's inputs in a ring buffer of this size, for kvraft replay; or off
-    /// [default: 64MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size_or_off)]
-    flight_recorder: Option<u64>,
     /// DANGER, for tests: data that was not fsynced is lost when a server is killed
     #[arg(long)]
     volatile_disk: bool,
 }
 
+impl FlagList for Tuning {
+    const FLAGS: &[(&str, &str)] = &[
+        ("heartbeat-interval", "TIME"),
+        ("election-timeout", "TIME"),
+        ("auto-compaction", "RETENTION"),
+        ("log-level", "FILTER"),
+        ("flight-recorder", "SIZE"),
+    ];
+}
+
 impl Tuning {
     /// Applies the flags. Call this last, so that `--set` overrides all other flags.
     pub(super) fn apply(&self, file: &mut ConfigFile) -> Result<()> {
-        overlay!(file, self; heartbeat_interval, election_timeout, auto_compaction);
-        overlay!(file, self; tracing_server, log_format, log_level);
-        if let Some(size_bytes) = self.flight_recorder {
-            file.flight_recorder = size_bytes;
-            file.given_keys.insert("flight-recorder");
-        }
+        self.settings.apply(file)?;
+        overlay!(file, self; tracing_server, log_format);
         file.volatile_disk |= self.volatile_disk;
         let mut lists = BTreeMap::new();
         let errors = self.set.iter().filter_map(|set| apply_override(set, file, &mut lists).err());

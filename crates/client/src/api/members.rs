@@ -5,6 +5,7 @@
 //!   [`Error::Unknown`], and [`Client::member_list`] shows whether it was applied;
 //! - sessions do not cover these changes, so they carry no sequence numbers.
 
+use kvraft_base::Address;
 use kvraft_proto::{
     METADATA_PROMOTE,
     etcdserverpb::{
@@ -139,11 +140,7 @@ where
     I: IntoIterator<Item = S>,
     S: AsRef<str>,
 {
-    let url = |address: &str| match address.contains("://") {
-        true => address.to_owned(),
-        false => format!("http://{address}"),
-    };
-    addresses.into_iter().map(|address| url(address.as_ref())).collect()
+    addresses.into_iter().map(|address| Address::new(address.as_ref()).to_url("http")).collect()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use kvraft_base::Address;
 use kvraft_coord::ClusterIdentity;
 use kvraft_net::tls::Connector;
 use kvraft_proto::METADATA_OUTCOME;
@@ -59,12 +60,14 @@ impl Server {
         tls: Option<Arc<Connector>>,
         expected_cluster: Option<&ClusterIdentity>,
     ) -> Result<Self, String> {
-        let (address, socket) = match name.split_once("://") {
-            None => (name, None),
-            Some(("http" | "https", address)) => (address, None),
+        let (address, socket) = match Address::new(name) {
+            address if address.is_tcp() => (address.target, None),
             // HTTP/2 needs an authority, which servers ignore.
-            Some(("unix" | "unixs", path)) => ("localhost:2379", Some(Path::new(path).into())),
-            Some((scheme, _)) => {
+            address if address.is_unix() => {
+                ("localhost:2379", Some(Path::new(address.target).into()))
+            }
+            Address { scheme, .. } => {
+                let scheme = scheme.unwrap_or_default();
                 return Err(format!(
                     "scheme {scheme} is not supported, use http, https, unix or unixs"
                 ));
@@ -132,9 +135,7 @@ impl Server {
 
 /// Whether an endpoint uses TLS. The scheme decides; without one, TLS is used if it is configured.
 pub(crate) fn needs_tls(endpoint: &str, has_settings: bool) -> bool {
-    endpoint
-        .split_once("://")
-        .map_or(has_settings, |(scheme, _)| matches!(scheme, "https" | "unixs"))
+    Address::new(endpoint).has_tls().unwrap_or(has_settings)
 }
 
 /// Classifies a failed call by whether the request may have been applied.

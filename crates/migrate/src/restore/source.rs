@@ -8,8 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_backup::{BackupError, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
 use kvraft_base::{Disk as _, DiskFile};
-use kvraft_bootstrap::data_dir::is_data_directory;
-use kvraft_server::RealDisk;
+use kvraft_server::{RealDisk, is_data_directory};
 
 use crate::{
     Reporter,

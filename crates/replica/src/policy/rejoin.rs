@@ -5,7 +5,7 @@
 #[cfg(test)]
 mod tests;
 
-use kvraft_base::{MemberId, MemberInfo};
+use kvraft_base::{MemberId, MemberInfo, without_scheme};
 use kvraft_raft::{Change, PeerStatus, RoleName, Status};
 
 /// The reason why a server does not replace a member now.
@@ -105,8 +105,5 @@ impl Replacement<'_> {
 /// Whether two lists of peer addresses have one in common, with or without an HTTP scheme.
 #[must_use]
 pub fn share_address(one: &[String], other: &[String]) -> bool {
-    fn bare(address: &str) -> &str {
-        address.trim_start_matches("http://").trim_start_matches("https://")
-    }
-    one.iter().any(|left| other.iter().any(|right| bare(left) == bare(right)))
+    one.iter().any(|left| other.iter().any(|right| without_scheme(left) == without_scheme(right)))
 }

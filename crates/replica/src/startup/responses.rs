@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvraft_base::{
-    ClusterId, MemberId, MemberInfo, Members, limits::MEMBER_ADDRESSES_MAX, majority,
+    Address, ClusterId, MemberId, MemberInfo, Members, limits::MEMBER_ADDRESSES_MAX, majority,
 };
 use kvraft_store::Directories;
 
@@ -188,9 +188,7 @@ impl Settings {
 
 /// Whether `long` is `short` with further labels appended to its host.
 fn qualifies(long: &str, short: &str) -> bool {
-    fn split(address: &str) -> Option<(&str, &str)> {
-        address.split_once("://").map_or(address, |(_, rest)| rest).rsplit_once(':')
-    }
+    let split = |address| Address::new(address).host_and_port();
     split(long).zip(split(short)).is_some_and(|((long, long_port), (short, port))| {
         long_port == port && long.strip_prefix(short).is_some_and(|rest| rest.starts_with('.'))
     })

@@ -3,9 +3,8 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
+use kvraft_base::{Address, without_scheme};
 use serde::{Deserialize as _, Deserializer, de::Error as _};
-
-use super::UnixUrl;
 
 /// An invalid listen address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,22 +27,17 @@ impl AddressError {
 /// [`AddressError`], which suggests a valid form.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
     let failed = |why: String| AddressError::new(text, why);
-    if text.parse::<UnixUrl>().is_ok() {
+    if Address::new(text.trim()).is_unix() {
         let keys = "listen-client-unix, listen-peer-unix or listen-metrics-unix";
         return Err(failed(format!("a Unix socket belongs in the setting {keys}")));
     }
     // The scheme is ignored, because TLS is used whenever a certificate is configured.
-    let address = strip_http_scheme(text.trim()).trim_end_matches('/');
+    let address = without_scheme(text.trim());
     if let Ok(address) = address.parse() {
         return Ok(address);
     }
-    let (host, port) = match address.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() => (host, port),
-        _ => {
-            return Err(failed(
-                "expected HOST:PORT, as in 127.0.0.1:2379 or localhost:2379".into(),
-            ));
-        }
+    let Some((host, port)) = Address::new(address).host_and_port() else {
+        return Err(failed("expected HOST:PORT, as in 127.0.0.1:2379 or localhost:2379".into()));
     };
     if host.is_empty() {
         return Err(failed(format!(
@@ -61,15 +55,11 @@ pub(crate) fn listen_address<'de, D: Deserializer<'de>>(from: D) -> Result<Socke
     parse_listen_address(&String::deserialize(from)?).map_err(D::Error::custom)
 }
 
-/// Removes `http://` or `https://`. The URL of a Unix socket keeps its scheme.
-pub(crate) fn strip_http_scheme(url: &str) -> &str {
-    url.strip_prefix("http://").or_else(|| url.strip_prefix("https://")).unwrap_or(url)
-}
-
-/// Whether this is a loopback address, a wildcard or a Unix socket.
+/// Whether this is a loopback address, a wildcard or a Unix socket. Unlike
+/// [`Address::is_local`], it takes no host name as local.
 pub(crate) fn is_local_address(address: &str) -> bool {
     let ip = address.parse::<SocketAddr>().map(|address| address.ip());
-    ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) || address.parse::<UnixUrl>().is_ok()
+    ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) || Address::new(address).is_unix()
 }
 
 #[cfg(test)]

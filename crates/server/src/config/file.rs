@@ -5,12 +5,14 @@
 //! gives other ids. Ids are never reused, so a member that lost its disk rejoins under a new id.
 //! `kvraft server` also mixes in the peer addresses, see [`IdSalt`](super::IdSalt).
 
+use std::{net::SocketAddr, path::PathBuf};
+
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_store::Identity;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{
-    ConfigError, ConfigFile, MemberConfig, ServerConfig, ServerOptions,
+    ConfigError, ConfigFile, MemberConfig, ServerConfig,
     composed::normalize,
     format::{Format as _, Id},
     keys::raft_defaults,
@@ -43,15 +45,32 @@ fn write_id<S: Serializer>(id: &Option<u64>, to: S) -> Result<S::Ok, S::Error> {
 }
 
 impl ConfigFile {
+    /// Returns the default settings of a cluster's only member, whose id is 1.
+    #[must_use]
+    pub fn alone(data_dir: PathBuf, listen_client: SocketAddr, listen_peer: SocketAddr) -> Self {
+        let peer = listen_peer.to_string();
+        let own = MemberEntry { id: Some(1), name: String::new(), peer, client: String::new() };
+        Self {
+            member: Some(1),
+            members: vec![own],
+            data_dir,
+            listen_client,
+            listen_peer,
+            ..Self::with_defaults()
+        }
+    }
+
+    /// Whether `entry` describes this server, by its name or its id.
+    #[must_use]
+    pub fn is_own(&self, entry: &MemberEntry) -> bool {
+        Some(&entry.name) == self.name.as_ref() || (entry.id.is_some() && entry.id == self.member)
+    }
+
     /// Fills in the defaults and validates the result. `stored` is the data directory's identity.
     pub(crate) fn resolve_with(
         self,
         stored: Option<&Identity>,
     ) -> Result<ServerConfig, ConfigError> {
-        if self.options != ServerOptions::default() {
-            let why = "a `ServerConfig` cannot hold them; start the server with `Bootstrap`";
-            return Err(ConfigError::of("further options", &why));
-        }
         normalize(self, stored).fill_in()
     }
 
@@ -78,6 +97,7 @@ impl ConfigFile {
             client_tls,
             peer_tls,
             members,
+            options: self.options,
             limits: self.limits,
             given_keys: self.given_keys,
             ..copied
@@ -117,6 +137,7 @@ impl From<&ServerConfig> for ConfigFile {
             tls_min_version: config.client_tls.min_version.map(|version| version.to_string()),
             tls_max_version: config.client_tls.max_version.map(|version| version.to_string()),
             members: config.members.iter().map(entry).collect(),
+            options: config.options.clone(),
             limits: config.limits.clone(),
             given_keys: config.given_keys.clone(),
             ..Self::copied_from(config)
@@ -135,6 +156,24 @@ impl MemberEntry {
         let id = MemberId(id);
         Ok(MemberConfig { id, name: self.name, peer: self.peer, client: self.client })
     }
+}
+
+/// Merges entries with the same name into one member with several addresses, as etcd does. If
+/// `own_name` is numeric, members such as `1` and `2` are treated as names rather than ids.
+#[must_use]
+pub fn group_members(members: &[MemberEntry], own_name: Option<&str>) -> Vec<MemberEntry> {
+    let has_numeric_names = own_name.is_some_and(|name| name.parse::<i64>().is_ok());
+    let mut merged: Vec<MemberEntry> = Vec::new();
+    for mut member in members.iter().cloned() {
+        if has_numeric_names && member.name.is_empty() {
+            member.name = member.id.take().map(|id| id.to_string()).unwrap_or_default();
+        }
+        match merged.iter_mut().find(|it| !it.name.is_empty() && it.name == member.name) {
+            Some(first) => first.peer = format!("{},{}", first.peer, member.peer),
+            None => merged.push(member),
+        }
+    }
+    merged
 }
 
 /// Determines this server's member id from its id, its name, or both.

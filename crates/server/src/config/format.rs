@@ -9,7 +9,8 @@ use serde::{
 };
 
 use super::{
-    LISTEN_OFF, SettingKind, listen_address, parse_listen_address, parse_size_or_off,
+    LISTEN_OFF, SettingKind, listen_address, parse_listen_address,
+    units::parse_size_or_off,
     value::{Value, text_of},
 };
 

@@ -10,13 +10,13 @@
 //!   directory after the addresses have changed, and a wrong token is still detected;
 //! - clusters created by older builds have the salt 0.
 
-use kvraft_base::{ClusterId, mix};
+use kvraft_base::{ClusterId, MemberId, mix};
 use kvraft_replica::startup::{ListedMember, SALT_MASK};
 use kvraft_store::Identity;
 use unicode_normalization::UnicodeNormalization as _;
 
 use super::{
-    ConfigFile, derived_id,
+    ConfigFile, ServerConfig, derived_id,
     file::{DEFAULT_CLUSTER, extend_hash},
     is_local_address,
 };
@@ -100,6 +100,28 @@ impl IdSalt {
     }
 }
 
+impl ServerConfig {
+    /// Gives this server other ids, and keeps its addresses.
+    pub(crate) fn with_ids(mut self, cluster: ClusterId, member: MemberId) -> Self {
+        let old = self.member;
+        // Drop any other entry that has the new id, so that ids stay unique.
+        self.members.retain(|listed| listed.id == old || listed.id != member);
+        self.with_mapped_ids(cluster, |id| if id == old { member } else { id })
+    }
+
+    /// Moves this server and all listed members to `cluster`, in which `new_id` gives their ids.
+    pub(crate) fn with_mapped_ids(
+        mut self,
+        cluster: ClusterId,
+        new_id: impl Fn(MemberId) -> MemberId,
+    ) -> Self {
+        for listed in &mut self.members {
+            listed.id = new_id(listed.id);
+        }
+        Self { cluster, member: new_id(self.member), ..self }
+    }
+}
+
 /// Derives an id from `token` and `name` after normalizing both to Unicode NFC.
 pub(crate) fn normalized_id(token: &str, name: &str) -> u64 {
     derived_id(&token.nfc().collect::<String>(), &name.nfc().collect::<String>())
@@ -136,10 +158,7 @@ fn canonical_address(address: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kvraft_base::MemberId;
-
     use super::*;
-    use crate::config::ServerConfig;
 
     fn file(settings: &str, members: &[(&str, &str)]) -> ConfigFile {
         let entry = |(name, peer): &(&str, &str)| format!("{{ name = '{name}', peer = '{peer}' }}");

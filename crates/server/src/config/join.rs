@@ -7,16 +7,34 @@
 //! log. As a learner it never campaigns or counts votes, so an outdated list is harmless. It learns
 //! from the log that it is a voter.
 
-use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, limits};
+use kvraft_base::{
+    ClusterId, MemberId, MemberInfo, Members, MembersDraft, MembersError, limits, without_scheme,
+};
 use kvraft_proto::etcdserverpb as pb;
 
-use super::{ConfigError, strip_http_scheme};
+use super::{ConfigError, ServerConfig};
 
 /// The cluster to join, as listed by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinInfo {
     /// The cluster's latest known committed membership. It need not include this server.
     pub members: Members,
+}
+
+impl ServerConfig {
+    /// The configuration of this server as `member` of a running cluster with these `members`.
+    ///
+    /// # Errors
+    /// As [`JoinInfo::from_list`].
+    pub fn as_member(
+        &self,
+        cluster: ClusterId,
+        member: MemberId,
+        members: &[pb::Member],
+    ) -> Result<Self, ConfigError> {
+        let join = Some(JoinInfo::from_list(members)?);
+        Ok(Self { join, ..self.clone().with_ids(cluster, member) })
+    }
 }
 
 impl JoinInfo {
@@ -34,8 +52,8 @@ impl JoinInfo {
             let id = MemberId(member.id);
             let info = MemberInfo {
                 name: member.name.clone(),
-                peer_addresses: without_scheme(&member.peer_ur_ls),
-                client_addresses: without_scheme(&member.client_ur_ls),
+                peer_addresses: addresses(&member.peer_ur_ls),
+                client_addresses: addresses(&member.client_ur_ls),
             };
             draft.infos.insert(id, info);
             draft.id_max = draft.id_max.max(id);
@@ -78,6 +96,6 @@ impl JoinInfo {
     }
 }
 
-fn without_scheme(urls: &[String]) -> Vec<String> {
-    urls.iter().map(|url| strip_http_scheme(url).to_owned()).collect()
+fn addresses(urls: &[String]) -> Vec<String> {
+    urls.iter().map(|url| without_scheme(url).to_owned()).collect()
 }

@@ -57,6 +57,8 @@ declare_config! {
         /// For a server that joins a running cluster: the initial membership, which replaces
         /// `members`. Ignored if the data directory exists.
         join: Option<JoinInfo> = None,
+        /// The further options.
+        options: ServerOptions = ServerOptions::default(),
         /// Resource limits.
         limits: Limits = Limits::default(),
         /// The keys whose values are kept even with little memory or a small disk.

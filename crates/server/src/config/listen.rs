@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use kvraft_base::{MemberInfo, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_base::{Address, MemberInfo, limits::MEMBER_ADDRESSES_MAX, without_scheme};
 
 use super::{ConfigError, MemberConfig, ServerConfig, UnixUrl, is_local_address};
 
@@ -168,7 +168,7 @@ impl ServerConfig {
         };
         let peer = first(info.peer_addresses, self.listen_peer, &self.listen_peer_unix);
         let client = first(info.client_addresses, self.listen_client, &self.listen_client_unix);
-        (peer, super::strip_http_scheme(&client).to_owned())
+        (peer, without_scheme(&client).to_owned())
     }
 
     /// This server's name and advertised addresses: as configured, or else the listen addresses if
@@ -256,7 +256,7 @@ pub(crate) fn default_client_address(peer_addresses: &[String], port: u16) -> St
     };
     // Prefer an address that other machines can reach.
     let best = peer_addresses.iter().filter(has_host).min_by_key(|it| is_local_address(it));
-    let host = best.and_then(|address| address.rsplit_once(':'));
+    let host = best.and_then(|address| Address::new(address).host_and_port());
     format!("{}:{port}", host.map_or("localhost", |(host, _)| host))
 }
 

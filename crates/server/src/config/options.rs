@@ -15,7 +15,7 @@ pub(crate) use self::audit::AuditTarget;
 use self::audit::{Prefixes, RotationSize};
 pub use self::paths::FilePath;
 use super::{
-    ConfigError, ServerConfig,
+    ConfigError,
     declare::declare_settings,
     format::{Parsed, Sparse},
     memory::MemoryLimit,
@@ -55,10 +55,6 @@ impl ServerOptions {
         let defaults = Self::default();
         let is_default = |options: &Self, key| options.get(key) == defaults.get(key);
         Self::KEYS.iter().copied().find(|key| is_default(self, *key) && !is_default(before, *key))
-    }
-
-    pub(crate) fn defers_to_coordinator(&self, config: &ServerConfig) -> bool {
-        self.coord_chooses_leader && config.coord.is_some()
     }
 
     /// Whether a file or a variable is named as the source of root's password.
@@ -157,7 +153,7 @@ declare_settings! {
             help: "with `force-new-cluster`, keep the revision and the history, as etcd does. \
                    Running watchers can then miss changes",
         }
-        pub(crate) rejoin_if_added: bool as Sparse<Parsed> {
+        pub rejoin_if_added: bool as Sparse<Parsed> {
             key: "rejoin-if-added",
             default: false,
             help: "at startup, if this server's member was removed and its peer address was added \

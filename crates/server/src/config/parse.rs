@@ -66,11 +66,10 @@ impl ConfigFile {
     }
 
     /// Sets the key at `path`, such as `limits.quota`.
-    pub(super) fn set_value(
-        &mut self,
-        path: &str,
-        value: toml::Value,
-    ) -> Result<(), toml::de::Error> {
+    ///
+    /// # Errors
+    /// If the key is unknown or the value is invalid.
+    pub fn set_value(&mut self, path: &str, value: toml::Value) -> Result<(), toml::de::Error> {
         let nest = |value, key: &str| toml::Table::from_iter([(key.to_owned(), value)]).into();
         let document: toml::Value = path.rsplit('.').fold(value, nest);
         TableReader { file: self, table: None, required: &[] }.deserialize(document)
@@ -85,6 +84,14 @@ impl ConfigFile {
         for url in sockets.chain(&mut self.listen_metrics_unix) {
             url.path = folder.join(&url.path);
         }
+    }
+}
+
+impl Setting {
+    /// Converts the text of a flag or a variable to a value for [`ConfigFile::set_value`].
+    #[must_use]
+    pub fn parse_value(&self, text: &str) -> toml::Value {
+        override_value(&self.path, text.trim())
     }
 }
 

@@ -48,7 +48,7 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
 ///
 /// # Errors
 /// [`UnitError::Size`].
-pub fn parse_size_or_off(text: &str) -> Result<u64, UnitError> {
+pub(super) fn parse_size_or_off(text: &str) -> Result<u64, UnitError> {
     if text.trim() == "off" { Ok(0) } else { parse_size(text) }
 }
 

@@ -6,6 +6,7 @@ use std::{
     str::FromStr,
 };
 
+use kvraft_base::Address;
 use serde::{Deserialize, Serialize};
 
 use super::AddressError;
@@ -36,15 +37,11 @@ impl FromStr for UnixUrl {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let invalid = || AddressError::new(text, "expected unix://PATH or unixs://PATH".to_owned());
-        let (scheme, rest) = text.trim().split_once(':').ok_or_else(invalid)?;
-        let path = rest.strip_prefix("//").unwrap_or(rest);
-        // `unix:2379` is a host name and a port.
-        let is_port = rest.parse::<u16>().is_ok();
-        if !matches!(scheme, "unix" | "unixs") || is_port || path.is_empty() {
-            return Err(invalid());
+        let address = Address::new(text.trim());
+        if !address.is_unix() || address.target.is_empty() {
+            return Err(AddressError::new(text, "expected unix://PATH or unixs://PATH".to_owned()));
         }
-        Ok(Self { path: path.into(), has_tls: scheme == "unixs" })
+        Ok(Self { path: address.target.into(), has_tls: address.has_tls() == Some(true) })
     }
 }
 

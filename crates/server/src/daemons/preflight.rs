@@ -5,22 +5,36 @@ use std::{io::ErrorKind, path::Path};
 use kvraft_store::OpenError;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use super::server::read_identity;
+use super::{
+    root_password,
+    server::{check_socket_paths, check_tls, check_tokens, read_identity},
+};
 use crate::{
-    config::{ConfigError, ListenAddress, ServerConfig, ServerOptions},
+    config::{ConfigError, ListenAddress, ServerConfig},
     disk::{RealDisk, old_data::read_provenance},
     net::listener::tcp,
     observe::audit,
     runtime::start_error::StartError,
 };
 
+/// Checks the sockets, certificates, keys and password that the settings name.
+///
+/// # Errors
+/// [`StartError`], which names the file.
+pub fn check_files(config: &ServerConfig) -> Result<(), StartError> {
+    check_socket_paths(config)?;
+    check_tls(config)?;
+    root_password::check(config)?;
+    check_tokens(config)
+}
+
 /// Checks that this machine has the listen addresses, and that this user may write the data
 /// directory. An address that is in use is only logged, because the server may still be running.
 ///
 /// # Errors
 /// [`StartError`], which names the address or the setting.
-pub fn check_machine(config: &ServerConfig, options: &ServerOptions) -> Result<(), StartError> {
-    audit::check(options)?;
+pub fn check_machine(config: &ServerConfig) -> Result<(), StartError> {
+    audit::check(&config.options)?;
     config.check_distinct_listeners()?;
     for (role, address) in config.listeners_by_role() {
         let ListenAddress::Tcp(address) = address else { continue };

@@ -16,46 +16,41 @@ use crate::{
     runtime::start_error::StartError,
 };
 
-/// Checks that a new server can read the root password that `options` name, if any, and that no
+/// Checks that a new server can read the root password that the options name, if any, and that no
 /// earlier start's password prevents this one.
 ///
 /// # Errors
 /// [`StartError::Disk`], which names the file or variable.
-pub fn check_root_password(
-    config: &ServerConfig,
-    options: &ServerOptions,
-) -> Result<(), StartError> {
-    let (step, _) = next_step(config, options)?;
+pub(super) fn check(config: &ServerConfig) -> Result<(), StartError> {
+    let (step, _) = next_step(config)?;
     if matches!(step, RootStep::Create | RootStep::Store) {
-        read_password(config, options)?;
+        read_password(config)?;
     }
     Ok(())
 }
 
-fn conditions(config: &ServerConfig, options: &ServerOptions) -> RootConditions {
+fn conditions(config: &ServerConfig) -> RootConditions {
     RootConditions {
         is_joining: config.join.is_some(),
-        has_password: options.has_root_password(),
+        has_password: config.options.has_root_password(),
         is_formatted: !matches!(read_identity(&config.data_dir), Ok(None)),
         has_etcd_data: holds_etcd_data(&config.data_dir),
     }
 }
 
 /// Returns the hash of root's password if this server must enable authentication before it serves.
-pub(super) async fn prepare(
-    config: &ServerConfig,
-    options: &ServerOptions,
-) -> Result<Option<Bytes>, StartError> {
+pub(super) async fn prepare(config: &ServerConfig) -> Result<Option<Bytes>, StartError> {
     let config = config.clone();
-    let options = options.clone();
-    on_thread(move || update_file(&config, &options)).await
+    on_thread(move || update_file(&config)).await
+}
+
+/// As [`prepare`], but uses only the stored hash: a password in a pipe cannot be read twice.
+pub(super) async fn stored_hash(config: &ServerConfig) -> Result<Option<Bytes>, StartError> {
+    prepare(&ServerConfig { options: ServerOptions::default(), ..config.clone() }).await
 }
 
 /// Returns the next step and the stored hash, or the error if the step is a refusal.
-fn next_step(
-    config: &ServerConfig,
-    options: &ServerOptions,
-) -> Result<(RootStep, Option<Bytes>), StartError> {
+fn next_step(config: &ServerConfig) -> Result<(RootStep, Option<Bytes>), StartError> {
     let file = PendingRoot::of(&config.data_dir);
     // A joining server does not need to be able to read the file.
     let stored = if config.join.is_some() { None } else { file.read()? };
@@ -64,7 +59,7 @@ fn next_step(
         Some(hash) if is_hash(hash) => RootFile::Complete,
         Some(_) => RootFile::Incomplete,
     };
-    let problem = match conditions(config, options).decide(state) {
+    let problem = match conditions(config).decide(state) {
         RootStep::RefuseEtcdData => {
             "it holds etcd's data, and the root password of an earlier start without data. To \
              adopt the data with etcd's users and authentication setting"
@@ -80,12 +75,9 @@ fn next_step(
 }
 
 /// Carries out the next [`RootStep`] on the [`PendingRoot`] file, and returns the hash, if any.
-fn update_file(
-    config: &ServerConfig,
-    options: &ServerOptions,
-) -> Result<Option<Bytes>, StartError> {
+fn update_file(config: &ServerConfig) -> Result<Option<Bytes>, StartError> {
     let file = PendingRoot::of(&config.data_dir);
-    let (step, stored) = next_step(config, options)?;
+    let (step, stored) = next_step(config)?;
     match step {
         RootStep::Skip => return Ok(None),
         RootStep::Delete => {
@@ -104,7 +96,7 @@ fn update_file(
             unreachable!("`next_step` returns refusals as errors")
         }
     }
-    let hash = bcrypt::hash(read_password(config, options)?, config.bcrypt_cost);
+    let hash = bcrypt::hash(read_password(config)?, config.bcrypt_cost);
     let hash = hash.map_err(|error| refusal(&config.data_dir, &error))?;
     file.write(hash.as_bytes())?;
     Ok(Some(hash.into()))
@@ -114,20 +106,20 @@ fn is_hash(bytes: &[u8]) -> bool {
     str::from_utf8(bytes).is_ok_and(|text| text.parse::<bcrypt::HashParts>().is_ok())
 }
 
-fn read_password(config: &ServerConfig, options: &ServerOptions) -> Result<String, StartError> {
-    let (source, read) = if let Some(path) = options.root_password_file.get() {
+fn read_password(config: &ServerConfig) -> Result<String, StartError> {
+    let (source, read) = if let Some(path) = config.options.root_password_file.get() {
         let text = Limit::PASSWORD.read_text(path).map_err(|error| error.to_string());
         let password = text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
         (path.display().to_string(), password)
     } else {
-        let variable = &options.root_password_variable;
+        let variable = &config.options.root_password_variable;
         // The library's error would quote the value.
         let password =
             std::env::var(variable).map_err(|_| "it is not set, or not UTF-8".to_owned());
         (variable.clone(), password)
     };
     let why = match read {
-        _ if !options.version_hold.allows(VERSION_AUTH) => {
+        _ if !config.options.version_hold.allows(VERSION_AUTH) => {
             format!(
                 "users need cluster version {VERSION_AUTH}; raise or remove hold-cluster-version"
             )

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use kvraft_base::Address;
 use kvraft_net::tls::{
     EXPIRY_NOTICE, Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
     revocation_warnings,
@@ -94,9 +95,9 @@ fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
 
 /// The `host:port` of an advertised address, if a certificate must be valid for it.
 fn tls_address(advertised: &str) -> Option<&str> {
-    let address = advertised.strip_prefix("https://").unwrap_or(advertised);
-    let is_wildcard = address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
-    (!address.contains("://") && !is_wildcard).then_some(address)
+    let Address { scheme, target } = Address::new(advertised);
+    let is_wildcard = target.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
+    (matches!(scheme, None | Some("https")) && !is_wildcard).then_some(target)
 }
 
 fn setting_warnings(config: &ServerConfig) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! A running server: disk, replica, peers and gRPC, started and stopped together.
 //!
 //! Invariants:
-//! - if [`Server::start_with_options`] fails, it leaves no lock, port or thread behind;
+//! - if [`Server::start`] fails, it leaves no lock, port or thread behind;
 //! - when [`Server::stop`] returns, all accepted writes are on disk and the lock is released.
 //!
 //! Settings cannot be changed at runtime.
@@ -101,19 +101,18 @@ impl Server {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start_with_options(
+    pub async fn start(
         config: ServerConfig,
-        options: &ServerOptions,
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let wants_restore = options.restore_from.is_set() && config.join.is_none();
+        let wants_restore = config.options.restore_from.is_set() && config.join.is_none();
         if wants_restore && read_identity(&config.data_dir)?.is_none() {
             let why = "`Server` cannot restore a backup; use `Bootstrap::restore`";
             return Err(ConfigError::of("restore-from", &why).into());
         }
-        let root_hash = root_password::prepare(&config, options).await?;
-        Self::start_prepared(config, options, root_hash, None, on_fatal).await
+        let root_hash = root_password::prepare(&config).await?;
+        Self::start_prepared(config, root_hash, None, on_fatal).await
     }
 
     /// Binds the ports, opens the data directory, and starts the replica, the peer transport and
@@ -121,14 +120,14 @@ impl Server {
     /// servers that want to join.
     pub(super) async fn start_prepared(
         mut config: ServerConfig,
-        options: &ServerOptions,
         root_hash: Option<Bytes>,
         token: Option<ClusterId>,
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
-        let budget = options.memory_budget();
+        let budget = config.options.memory_budget();
         let disk_size = fit_defaults(&mut config, budget);
         config.check_distinct_listeners()?;
+        let options = &config.options;
         if options.member_directory {
             auto_tls::store_certificate(&config);
         }
@@ -138,10 +137,8 @@ impl Server {
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
         let open_config = config.clone();
-        let open_settings = options.clone();
         let (replica, disk) =
-            on_thread(move || open(&open_config, &open_settings, budget, disk_size, incarnation))
-                .await?;
+            on_thread(move || open(&open_config, budget, disk_size, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
@@ -151,7 +148,7 @@ impl Server {
         let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
-        let audit = start_audit(&config, options, &edge)?;
+        let audit = start_audit(&config, &edge)?;
         let folder = disk.path().to_owned();
         let has_member_layout = folder != config.data_dir;
         let guard = has_member_layout.then(|| GuardUpdater::new(folder.clone()));
@@ -171,7 +168,7 @@ impl Server {
             ports.serve((&config, options), incarnation, tls.clients, &driver, &edge, &stopping);
         log_start(&config, client_address, budget);
         let tasks = start_tasks(&config, incarnation, client_address, &driver, &edge);
-        let link = CoordinatorLink::new(&config, options, &driver, &edge);
+        let link = CoordinatorLink::new(&config, &driver, &edge);
         let transfer_timeout = config.election_timeout.min(TRANSFER_TIMEOUT_MAX);
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
@@ -181,7 +178,7 @@ impl Server {
             edge,
             location,
             audit,
-            transfer_timeout: (!options.defers_to_coordinator(&config)).then_some(transfer_timeout),
+            transfer_timeout: (!config.defers_to_coordinator()).then_some(transfer_timeout),
             stopping: stopping.drop_guard(),
             serving,
             tasks,
@@ -379,6 +376,12 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
     crate::disk::identity::read(data_dir)
 }
 
+/// Whether `folder` is a data directory, even a corrupt one. Opening it reports the corruption.
+#[must_use]
+pub fn is_data_directory(folder: &Path) -> bool {
+    !matches!(read_identity(folder), Ok(None))
+}
+
 /// Checks that no script has copied, replaced or deleted only a part of a data directory, and that
 /// `options` allow adopting any data of etcd in it.
 ///
@@ -392,11 +395,11 @@ pub fn check_layout(data_dir: &Path, options: &ServerOptions) -> Result<(), Star
 /// Opens the data directory, initializes it if necessary, and runs recovery.
 fn open(
     config: &ServerConfig,
-    options: &ServerOptions,
     budget: MemoryBudget,
     disk_size: DiskSize,
     incarnation: u64,
 ) -> Result<(Replica, RealDisk), StartError> {
+    // The layout is only chosen by now, and formatting deletes files in the chosen folder.
     layout::check(&config.data_dir, false)?;
     let (real, disk): (_, Box<dyn Disk>) = if config.volatile_disk {
         tracing::warn!("VOLATILE DISK: unsynced data is lost when this process is killed");
@@ -407,7 +410,7 @@ fn open(
         (real.clone(), Box::new(real))
     };
     second_cluster::check(&config.data_dir, real.path())?;
-    let hold = options.version_hold;
+    let hold = config.options.version_hold;
     let is_flat = real.path() == config.data_dir;
     if !kvraft_store::is_formatted(disk.as_ref())? {
         kvraft_store::clear_for_new_member(disk.as_ref())?;
@@ -430,7 +433,7 @@ fn open(
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
     let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
-    let replica_options = open_options(config, options, budget, disk_size, incarnation);
+    let replica_options = open_options(config, budget, disk_size, incarnation);
     let replica = kvraft_replica::open(disk.as_ref(), replica_options, now)?;
     version_hold::log(hold, replica.machine.kv().cluster_version());
     Ok((replica, real))
@@ -438,11 +441,11 @@ fn open(
 
 fn open_options(
     config: &ServerConfig,
-    options: &ServerOptions,
     budget: MemoryBudget,
     disk_size: DiskSize,
     incarnation: u64,
 ) -> OpenOptions {
+    let options = &config.options;
     // The sizes that have no setting keep their defaults for this memory and disk.
     let mut defaults = OpenOptions::new(config.member, config.cluster);
     defaults.limit_memory(budget);
@@ -457,7 +460,7 @@ fn open_options(
             ..IntegrityOptions::default()
         },
         raft: kvraft_raft::Config {
-            defers_to_coordinator: options.defers_to_coordinator(config),
+            defers_to_coordinator: config.defers_to_coordinator(),
             ..config.raft()
         },
         store: Options { record_segment_size_bytes, rewrite_from_bytes, ..config.limits.store() },
@@ -522,13 +525,12 @@ fn start_driver(
 
 fn start_audit(
     config: &ServerConfig,
-    options: &ServerOptions,
     edge: &ServerEdge,
 ) -> Result<Option<AuditWriter>, ConfigError> {
     let status_cache = Arc::clone(&edge.status_cache);
     let is_disk_low =
         move || status_cache.try_snapshot().is_some_and(|it| it.condition.is_disk_low);
-    let writer = AuditWriter::start(config, options, edge.memory.budget, is_disk_low)?;
+    let writer = AuditWriter::start(config, edge.memory.budget, is_disk_low)?;
     if let Some(AuditWriter(log)) = &writer {
         edge.audit.get_or_init(|| Arc::clone(log));
     }
@@ -590,7 +592,7 @@ pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError::Config`], which names the socket.
-pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
+pub(super) fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
     let urls = [&config.listen_client_unix, &config.listen_peer_unix, &config.listen_metrics_unix];
     Ok(urls.into_iter().flatten().try_for_each(check_socket_path)?)
 }
@@ -598,8 +600,8 @@ pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
 /// Binds all addresses for clients, peers and metrics, and releases them. Needs a tokio runtime.
 ///
 /// # Errors
-/// The error that [`Server::start_with_options`] would return.
-pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
+/// The error that [`Server::start`] would return.
+fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
     config.check_distinct_listeners()?;
     let listeners = config.listeners_by_role().into_iter();
     let ports = listeners.map(|(role, address)| Port::bind(role, &address));
@@ -611,7 +613,7 @@ pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
 ///
 /// # Errors
 /// [`StartError::Tokens`], which names the file.
-pub fn check_tokens(config: &ServerConfig) -> Result<(), StartError> {
+pub(super) fn check_tokens(config: &ServerConfig) -> Result<(), StartError> {
     Tokens::new(config).map(drop).map_err(StartError::Tokens)
 }
 

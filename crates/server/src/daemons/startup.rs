@@ -45,10 +45,10 @@ use self::{
 };
 use super::{
     root_password,
-    server::{Server, check_layout, check_start, exit_process, read_identity},
+    server::{Server, check_start, exit_process, read_identity},
 };
 use crate::{
-    config::{ConfigFile, ServerConfig, ServerOptions, unsalted_cluster_id},
+    config::{ConfigFile, ServerConfig, unsalted_cluster_id},
     disk::{layout, old_data::Fingerprint, pending_root::PendingRoot, refusal},
     runtime::{edge::FatalHandler, start_error::StartError},
 };
@@ -67,8 +67,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// [`ServerConfig::join`] first. `kvraft-bootstrap` does all of this.
 #[derive(Debug)]
 pub struct Starter {
-    /// The options of every server that [`Self::start`] starts.
-    pub options: ServerOptions,
+    /// Its ids change only while no server runs.
+    config: ServerConfig,
     startup: Startup,
     applicant: Applicant,
     founder: Option<Founder>,
@@ -97,7 +97,7 @@ impl Starter {
     /// Creates a `Starter` for the server that `config` describes. `file` holds the unresolved
     /// settings.
     #[must_use]
-    pub fn new(file: &ConfigFile, config: &ServerConfig) -> Self {
+    pub fn new(file: &ConfigFile, config: ServerConfig) -> Self {
         let is_own =
             |id, name: &str| id == Some(config.member.0) || file.name.as_deref() == Some(name);
         let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
@@ -130,7 +130,7 @@ impl Starter {
             settings.expected = ExpectedCluster::Id(ClusterId(stated));
         }
         Self {
-            options: ServerOptions::default(),
+            config,
             startup: Startup::new(settings, DiskState::Stored),
             applicant: admission::applicant(file),
             founder,
@@ -153,6 +153,12 @@ impl Starter {
         };
     }
 
+    /// The configuration, with the current ids.
+    #[must_use]
+    pub fn config(&self) -> &ServerConfig {
+        &self.config
+    }
+
     /// Whether the settings name another server, through which a server with an empty data
     /// directory can find its cluster.
     #[must_use]
@@ -165,13 +171,14 @@ impl Starter {
         self.queries.add(addresses);
     }
 
-    /// Starts the server, and updates the ids in `config` if they change. This may wait for other
-    /// servers indefinitely. If it is cancelled, the data directory is left as after a crash.
+    /// Starts the server, once the caller has run [`check_layout`](super::server::check_layout).
+    /// This may wait for other servers indefinitely, and may change the ids. If it is cancelled,
+    /// the data directory is left as after a crash.
     ///
     /// # Errors
     /// [`StartError`], also if the server must not start on its data.
-    pub async fn start(&mut self, config: &mut ServerConfig) -> Result<Server, StartError> {
-        self.configure(config)?;
+    pub async fn start(&mut self) -> Result<Server, StartError> {
+        self.configure()?;
         let auto_rejoin = self.startup.settings.auto_rejoin;
         if auto_rejoin && !self.has_peer_settings {
             tracing::warn!(
@@ -179,95 +186,87 @@ impl Starter {
                  server; set `join-peers` (with etcd's flags: list them in --initial-cluster)"
             );
         }
-        crate::observe::audit::check(&self.options)?;
-        check_layout(&config.data_dir, &self.options)?;
+        crate::observe::audit::check(&self.config.options)?;
         // Before any wait, because the next start may lack the password.
-        root_password::prepare(config, &self.options).await?;
-        if layout::holds_etcd_data(&config.data_dir) {
-            config.check_distinct_listeners()?;
-            let mut adopter = Adopter::start(self, config).await?;
-            let prepared = self.prepare(config, Some(&mut adopter)).await;
+        root_password::prepare(&self.config).await?;
+        if layout::holds_etcd_data(&self.config.data_dir) {
+            self.config.check_distinct_listeners()?;
+            let mut adopter = Adopter::start(self).await?;
+            let prepared = self.prepare(Some(&mut adopter)).await;
             adopter.stop(prepared.is_err()).await;
             prepared?;
         } else {
-            self.read_disk(config).await?;
-            self.prepare(config, None).await?;
+            self.read_disk().await?;
+            self.prepare(None).await?;
         }
-        match self.launch(config).await {
+        match self.launch().await {
             Err(error) if error.is_data_unusable() && auto_rejoin && self.queries.has_peers() => {
                 tracing::error!(%error, "data directory is unusable; trying to rejoin the cluster");
-                self.startup.on_disk(DiskState::Damaged(directory::provenance(config).await?));
-                self.prepare(config, None).await?;
-                self.launch(config).await
+                self.startup
+                    .on_disk(DiskState::Damaged(directory::provenance(&self.config).await?));
+                self.prepare(None).await?;
+                self.launch().await
             }
             started => started,
         }
     }
 
     /// With `auto-rejoin`, waits until the member at this server's address is replaced, and
-    /// prepares `config` and the data directory for the new one. The server must not be running.
+    /// prepares the data directory for the new one. The server must not be running.
     ///
     /// # Errors
     /// [`StartError`] if the settings or the data directory cannot be used.
-    pub async fn replace(&mut self, config: &mut ServerConfig) -> Result<(), StartError> {
-        self.resume(Restart(Cause::Rejected), config).await.map(drop)
+    pub async fn replace(&mut self) -> Result<(), StartError> {
+        self.resume(Restart(Cause::Rejected)).await.map(drop)
     }
 
-    /// Prepares `config` and the data directory for the next start, after the server has stopped.
+    /// Prepares the ids and the data directory for the next start, after the server has stopped.
     /// Returns false if an operator has removed this server, which must then not start again.
     ///
     /// # Errors
     /// [`StartError`] if the settings or the data directory cannot be used.
-    pub async fn resume(
-        &mut self,
-        restart: Restart,
-        config: &mut ServerConfig,
-    ) -> Result<bool, StartError> {
-        self.configure(config)?;
+    pub async fn resume(&mut self, restart: Restart) -> Result<bool, StartError> {
+        self.configure()?;
         let disk = match restart.0 {
             Cause::OtherIds(cluster) => {
-                self.use_ids_of(config, cluster)?;
+                self.use_ids_of(cluster)?;
                 return Ok(true);
             }
             Cause::Replaced(new, volume) => {
-                self.become_member(new, volume, config).await?;
+                self.become_member(new, volume).await?;
                 return Ok(true);
             }
-            Cause::Rejected => DiskState::Rejected(directory::provenance(config).await?),
+            Cause::Rejected => DiskState::Rejected(directory::provenance(&self.config).await?),
             Cause::TableDiscarded => return Ok(true),
             Cause::Disk(disk) => disk,
         };
         self.startup.on_disk(disk);
-        self.prepare(config, None).await
+        self.prepare(None).await
     }
 
-    /// Updates the state machine's settings from `config` and the options.
-    fn configure(&mut self, config: &ServerConfig) -> Result<(), StartError> {
+    /// Updates the state machine's settings from the configuration.
+    fn configure(&mut self) -> Result<(), StartError> {
         let settings = &mut self.startup.settings;
-        settings.ids = (config.cluster, config.member);
-        settings.force_new_cluster = self.options.force_new_cluster;
-        settings.member_directory = self.options.member_directory;
-        settings.rejoin_if_added = self.options.rejoin_if_added;
-        settings.has_restore = self.options.restore_from.is_set();
+        settings.ids = (self.config.cluster, self.config.member);
+        settings.force_new_cluster = self.config.options.force_new_cluster;
+        settings.member_directory = self.config.options.member_directory;
+        settings.rejoin_if_added = self.config.options.rejoin_if_added;
+        settings.has_restore = self.config.options.restore_from.is_set();
         settings.derived = match &self.founder {
-            Some(founder) if settings.role != Role::Joiner => founder.derived_ids(config),
+            Some(founder) if settings.role != Role::Joiner => founder.derived_ids(&self.config),
             _ => None,
         };
-        self.queries.configure(config, settings.may_rejoin())
+        self.queries.configure(&self.config, settings.may_rejoin())
     }
 
     /// Decides and acts until the server may start. Returns false if it was removed.
-    async fn prepare(
-        &mut self,
-        config: &mut ServerConfig,
-        mut adopter: Option<&mut Adopter>,
-    ) -> Result<bool, StartError> {
+    async fn prepare(&mut self, mut adopter: Option<&mut Adopter>) -> Result<bool, StartError> {
         // Check first that the server can start. One that cannot would otherwise change the
         // membership again at each restart.
         if self.startup.query() == Query::Full && adopter.is_none() {
-            check_start(config).await?;
+            check_start(&self.config).await?;
         }
-        let volume = Fingerprint::of(&config.data_dir);
+        let volume = Fingerprint::of(&self.config.data_dir);
         let mut log = WaitLog::default();
         loop {
             let responses = self.queries.run(self.startup.query(), None).await;
@@ -276,9 +275,9 @@ impl Starter {
                 (Outcome::Adopt(step), Some(adopter)) => {
                     // A conversion may take longer than a supervisor allows a rejected server.
                     log.clear_rejection();
-                    adopter.run(step, self, config).await?
+                    adopter.run(step, self).await?
                 }
-                (outcome, _) => self.carry_out(outcome, &responses, volume, config).await?,
+                (outcome, _) => self.carry_out(outcome, &responses, volume).await?,
             };
             match step {
                 Step::Ready => return Ok(true),
@@ -288,7 +287,7 @@ impl Starter {
             }
             time::sleep(RETRY_INTERVAL).await;
             // Another volume may have been mounted during the wait.
-            volume.check(&config.data_dir)?;
+            volume.check(&self.config.data_dir)?;
             if let Some(adopter) = &adopter {
                 adopter.check_location()?;
             }
@@ -302,33 +301,33 @@ impl Starter {
         outcome: Outcome,
         responses: &Responses,
         volume: Fingerprint,
-        config: &mut ServerConfig,
     ) -> Result<Step, StartError> {
         match outcome {
             Outcome::Start | Outcome::Found(Founding::Late) => {}
-            Outcome::Found(Founding::New) => warn_of_founding(config),
+            Outcome::Found(Founding::New) => warn_of_founding(&self.config),
             Outcome::Found(Founding::WithIds(cluster)) => {
-                self.use_ids_of(config, cluster)?;
+                self.use_ids_of(cluster)?;
                 return Ok(Step::DecideAgain);
             }
             Outcome::Found(Founding::Again(at, member, proof)) => {
-                replace::clear_directory(config, volume, proof).await?;
-                replace::start_over(config, member, &responses.running[at]);
-                warn_of_founding(config);
+                replace::clear_directory(&self.config, volume, proof).await?;
+                self.start_over(member, &responses.running[at]);
+                warn_of_founding(&self.config);
             }
-            Outcome::Found(Founding::Forced) => self.force_new_cluster(config).await?,
+            Outcome::Found(Founding::Forced) => self.force_new_cluster().await?,
             Outcome::Replace(targets) => {
-                return match self.request_replacement(targets, responses, config, None).await? {
+                return match self.request_replacement(targets, responses, None).await? {
                     Replacement::Granted(new) => {
-                        self.become_member(new, volume, config).await?;
+                        self.become_member(new, volume).await?;
                         Ok(Step::DecideAgain)
                     }
                     Replacement::Declined(reasons) => Ok(Step::Wait(Obstacle::Rejections(reasons))),
                 };
             }
             Outcome::Rejoin(readded) => {
-                if let Some(new) = replace::check_readded(&readded, responses, config).await? {
-                    self.become_member(new, volume, config).await?;
+                if let Some(new) = replace::check_readded(&readded, responses, &self.config).await?
+                {
+                    self.become_member(new, volume).await?;
                     return Ok(Step::DecideAgain);
                 }
             }
@@ -338,7 +337,7 @@ impl Starter {
                 tracing::warn!("{removed}");
                 return Ok(Step::Removed);
             }
-            Outcome::Refuse(reason) => return Err(refusal(&config.data_dir, &reason).into()),
+            Outcome::Refuse(reason) => return Err(refusal(&self.config.data_dir, &reason).into()),
             Outcome::Adopt(_) | Outcome::Join(_) => {
                 unreachable!("only etcd's data is adopted, and `read_disk` rules out joining")
             }
@@ -347,25 +346,21 @@ impl Starter {
     }
 
     /// Gives a server that has stored no entry the ids of `cluster`.
-    fn use_ids_of(
-        &mut self,
-        config: &mut ServerConfig,
-        cluster: ClusterId,
-    ) -> Result<(), StartError> {
+    fn use_ids_of(&mut self, cluster: ClusterId) -> Result<(), StartError> {
         if let Some(founder) = &self.founder {
-            founder.adopt(config, cluster)?;
+            self.config = founder.adopt(&self.config, cluster)?;
         }
         if matches!(self.startup.disk(), DiskState::Unused(..)) {
             self.startup.on_disk(DiskState::Stored);
         }
-        self.configure(config)
+        self.configure()
     }
 
     /// Starts the server, with a handler that passes recoverable fatal errors to [`Self::monitor`].
-    async fn launch(&mut self, config: &ServerConfig) -> Result<Server, StartError> {
+    async fn launch(&mut self) -> Result<Server, StartError> {
         // On a full disk, a new member could not even create its files.
-        self.reclaim_before_start(config).await;
-        self.arrange_directory(config).await?;
+        self.reclaim_before_start().await;
+        self.arrange_directory().await?;
         let (sender, receiver) = watch::channel(None);
         self.stop = receiver;
         let auto_rejoin = self.startup.settings.auto_rejoin;
@@ -375,11 +370,9 @@ impl Starter {
             Fatal::Removed { .. } => _ = sender.send_replace(Some(Stop::Removed)),
             _ => _ = sender.send_replace(Some(Stop::Rejected)),
         });
-        config.validate()?;
-        // Use the stored hash: a password in a pipe cannot be read twice.
-        let root_hash = root_password::prepare(config, &ServerOptions::default()).await?;
-        let token = self.applicant.token;
-        Server::start_prepared(config.clone(), &self.options, root_hash, token, Some(on_fatal))
+        self.config.validate()?;
+        let root_hash = root_password::stored_hash(&self.config).await?;
+        Server::start_prepared(self.config.clone(), root_hash, self.applicant.token, Some(on_fatal))
             .await
     }
 }

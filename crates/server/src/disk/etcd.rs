@@ -41,7 +41,7 @@ use super::{
 use crate::os::random_u64;
 
 /// The folder in a data directory to which etcd's files move. A later adoption appends a number.
-pub const ETCD_DIRECTORY: &str = "etcd-before-kvraft";
+pub(crate) const ETCD_DIRECTORY: &str = "etcd-before-kvraft";
 
 const STAGING: &str = "kvraft.new";
 pub(super) const ADOPTED: &str = "kvraft.adopted";

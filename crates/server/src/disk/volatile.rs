@@ -37,7 +37,7 @@ use content::Content;
 
 /// A directory in which only synced data survives the process. Clones share it.
 #[derive(Clone, Debug)]
-pub struct VolatileDisk {
+pub(crate) struct VolatileDisk {
     shared: Arc<Shared>,
 }
 
@@ -57,7 +57,7 @@ impl VolatileDisk {
     ///
     /// # Errors
     /// As [`RealDisk::open`].
-    pub fn open(directory: &Path) -> Result<Self, DiskError> {
+    pub(crate) fn open(directory: &Path) -> Result<Self, DiskError> {
         let real = RealDisk::open(directory)?;
         let hidden_directory = real.path().join(HIDDEN_DIRECTORY);
         fs::create_dir(&hidden_directory)

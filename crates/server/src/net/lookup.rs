@@ -21,6 +21,7 @@ use std::{
 };
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo, lookup_addr};
+use kvraft_base::Address;
 use kvraft_input::Limit;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time};
@@ -101,9 +102,8 @@ impl From<dns_lookup::LookupError> for LookupError {
 
 /// Calls the system's resolver. The standard library's call does not expose the kind of error.
 fn resolve(address: &str) -> Resolved {
-    let (host, port) =
-        address.rsplit_once(':').ok_or_else(|| LookupError::new("address has no port", false))?;
-    let port = port.parse().map_err(|_| LookupError::new("invalid port", false))?;
+    let parts = Address::new(address).host_and_port();
+    let (host, port) = parts.ok_or_else(|| LookupError::new("address has no valid port", false))?;
     let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
     let found = getaddrinfo(Some(host), None, Some(hints))?;
     let mut addresses: Vec<_> = found.flatten().map(|info| info.sockaddr).collect();

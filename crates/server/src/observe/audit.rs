@@ -131,10 +131,10 @@ impl AuditWriter {
     /// Starts the log if it is enabled. `is_disk_low` refers to the data directory.
     pub(crate) fn start(
         config: &ServerConfig,
-        options: &ServerOptions,
         budget: MemoryBudget,
         is_disk_low: impl Fn() -> bool + Send + 'static,
     ) -> Result<Option<Self>, ConfigError> {
+        let options = &config.options;
         check(options)?;
         // Opening the file may change its end.
         let lost_since = find_unclean_stop(config, &options.audit_log);
@@ -142,9 +142,7 @@ impl AuditWriter {
             AuditTarget::Off => return Ok(None),
             AuditTarget::Stdout => Destination::stream(io::stdout()),
             AuditTarget::Stderr => Destination::stream(io::stderr()),
-            AuditTarget::Path(path) => {
-                Destination::open(path, config, options, Box::new(is_disk_low))
-            }
+            AuditTarget::Path(path) => Destination::open(path, config, Box::new(is_disk_low)),
         };
         let destination = destination.map_err(|error| unusable(options, &error))?;
         let mut queue = Queue { origin: origin_fields(config), ..Queue::default() };

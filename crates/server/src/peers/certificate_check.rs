@@ -13,11 +13,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures::{FutureExt as _, StreamExt as _, stream};
+use kvraft_base::without_scheme;
 use kvraft_net::tls::{ClientCertificate, Rejection};
 
 use super::connect::{STEP_TIMEOUT_MAX, socket_name};
 use crate::{
-    config::{UnixUrl, is_local_address, strip_http_scheme},
+    config::{UnixUrl, is_local_address},
     net::{
         listener::Remote,
         lookup::{lookup, reverse_lookup},
@@ -51,7 +52,7 @@ pub(super) async fn check(
 /// The name for which the member at `address` needs a certificate. Many certificates list the
 /// loopback host, so a member at a local address vouches only for local callers.
 fn name_to_match(address: &str, source: Remote) -> Option<String> {
-    let address = strip_http_scheme(address);
+    let address = without_scheme(address);
     let is_localhost = address.to_ascii_lowercase().starts_with("localhost:");
     if (is_localhost || is_local_address(address)) && !source.is_local() {
         return None;

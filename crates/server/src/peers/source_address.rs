@@ -6,6 +6,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use kvraft_base::Address;
+
 use crate::{config::UnixUrl, net::listener::Remote};
 
 /// The addresses at `source` for those of `advertised` that have a name. A server with another's IP
@@ -23,8 +25,8 @@ pub(super) fn candidates(advertised: &[String], source: Remote) -> Vec<String> {
 pub(super) fn split(address: &str) -> Option<(&str, SocketAddr)> {
     let (named, ip) = address.rsplit_once('@')?;
     let ip: IpAddr = ip.parse().ok()?;
-    let (_, port) = named.rsplit_once(':')?;
-    Some((named, SocketAddr::new(ip, port.parse().ok()?)))
+    let (_, port) = Address::new(named).host_and_port()?;
+    Some((named, SocketAddr::new(ip, port)))
 }
 
 #[cfg(test)]

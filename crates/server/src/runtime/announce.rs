@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use kvraft_base::{MemberId, MemberInfo};
+use kvraft_base::{Address, MemberId, MemberInfo};
 use kvraft_replica::{ClientRequest, Outcome, policy::Announcer};
 
 use crate::{
@@ -73,8 +73,7 @@ fn with_client_address(
         return own;
     }
     let is_guess = |address: &String| {
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let Some(port) = port else { return false };
+        let Some((_, port)) = Address::new(address).host_and_port() else { return false };
         // A guess has the host of the peer address, or else `localhost`.
         *address == default_client_address(&known.peer_addresses, port)
             || *address == default_client_address(&[], port)

@@ -37,7 +37,7 @@ use kvraft_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use kvraft_replica::Fatal;
-use kvraft_server::{FatalHandler, MemberConfig, Server, ServerConfig, ServerOptions, StartError};
+use kvraft_server::{FatalHandler, MemberConfig, Server, ServerConfig, StartError};
 use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, soon, until};
 
 use tempfile::TempDir;
@@ -76,12 +76,11 @@ fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
     members.iter().map(configure).collect()
 }
 
-/// Starts a server with the default options.
 async fn try_start(
     config: ServerConfig,
     on_fatal: Option<FatalHandler>,
 ) -> Result<Server, StartError> {
-    Server::start_with_options(config, &ServerOptions::default(), on_fatal).await
+    Server::start(config, on_fatal).await
 }
 
 /// Starts a server that panics on a fatal error.
@@ -91,12 +90,12 @@ async fn run(config: &ServerConfig) -> Server {
 
 /// Like `run`, with the keys and values of further options.
 async fn run_with(config: &ServerConfig, settings: &[(&str, &str)]) -> Server {
-    let mut options = ServerOptions::default();
+    let mut config = config.clone();
     for (key, value) in settings {
-        options.set(key, value).unwrap();
+        config.options.set(key, value).unwrap();
     }
     let on_fatal = Arc::new(|fatal: &Fatal| panic!("{fatal}"));
-    Server::start_with_options(config.clone(), &options, Some(on_fatal)).await.unwrap()
+    Server::start(config, Some(on_fatal)).await.unwrap()
 }
 
 async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, ServerConfig, TempDir) {

@@ -45,16 +45,16 @@ async fn assert_has_key(server: &Server) {
     assert_eq!(read.await.into_inner().count, 1);
 }
 
-async fn start(file: &ConfigFile, mut config: ServerConfig) -> (Server, Starter, ServerConfig) {
-    let mut starter = Starter::new(file, &config);
-    (starter.start(&mut config).await.unwrap(), starter, config)
+async fn start(file: &ConfigFile, config: ServerConfig) -> (Server, Starter) {
+    let mut starter = Starter::new(file, config);
+    (starter.start().await.unwrap(), starter)
 }
 
-/// Waits until `server` must restart, stops it, and prepares `config` for the next start.
-async fn stop_for_restart(server: Server, starter: &mut Starter, config: &mut ServerConfig) {
-    let restart = starter.monitor(&server, config).await;
+/// Waits until `server` must restart, stops it, and prepares the next start.
+async fn stop_for_restart(server: Server, starter: &mut Starter) {
+    let restart = starter.monitor(&server).await;
     server.stop().await;
-    assert!(starter.resume(restart, config).await.unwrap());
+    assert!(starter.resume(restart).await.unwrap());
 }
 
 #[apply(bounded_test)]
@@ -62,13 +62,16 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(directory.path(), false);
     let expected = unsalted(&files[2]);
-    let (early, mut starter, mut config) = start(&files[2], salted(&files[2])).await;
-    assert_ne!(config.cluster, expected.cluster);
+    let (early, mut starter) = start(&files[2], salted(&files[2])).await;
+    assert_ne!(starter.config().cluster, expected.cluster);
 
     let others = run_majority(&[unsalted(&files[0]), unsalted(&files[1])]).await;
-    stop_for_restart(early, &mut starter, &mut config).await;
-    assert_eq!((config.cluster, config.member), (expected.cluster, expected.member));
-    let server = starter.start(&mut config).await.unwrap();
+    stop_for_restart(early, &mut starter).await;
+    assert_eq!(
+        (starter.config().cluster, starter.config().member),
+        (expected.cluster, expected.member)
+    );
+    let server = starter.start().await.unwrap();
     put(&others[0]).await;
     assert_has_key(&server).await;
     stop_all(others.into_iter().chain([server])).await;
@@ -78,22 +81,22 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
 async fn founder_with_a_used_directory_joins_after_its_files_are_moved_away() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(directory.path(), false);
-    let (early, mut starter, mut config) = start(&files[2], salted(&files[2])).await;
-    let own_cluster = config.cluster;
+    let (early, mut starter) = start(&files[2], salted(&files[2])).await;
+    let own_cluster = starter.config().cluster;
     let others = run_majority(&[unsalted(&files[0]), unsalted(&files[1])]).await;
-    fs::write(config.data_dir.join("table.damaged"), "").unwrap();
-    stop_for_restart(early, &mut starter, &mut config).await;
-    assert_eq!(config.cluster, own_cluster);
+    fs::write(starter.config().data_dir.join("table.damaged"), "").unwrap();
+    stop_for_restart(early, &mut starter).await;
+    assert_eq!(starter.config().cluster, own_cluster);
 
-    fs::rename(&config.data_dir, directory.path().join("away")).unwrap();
-    fs::create_dir(&config.data_dir).unwrap();
-    let (mut server, mut starter, mut config) = start(&files[2], config).await;
+    fs::rename(&starter.config().data_dir, directory.path().join("away")).unwrap();
+    fs::create_dir(&starter.config().data_dir).unwrap();
+    let (mut server, mut starter) = start(&files[2], starter.config().clone()).await;
     // A start waits only briefly for the responses of the peers.
-    if config.cluster == own_cluster {
-        stop_for_restart(server, &mut starter, &mut config).await;
-        server = starter.start(&mut config).await.unwrap();
+    if starter.config().cluster == own_cluster {
+        stop_for_restart(server, &mut starter).await;
+        server = starter.start().await.unwrap();
     }
-    assert_eq!(config.cluster, unsalted(&files[2]).cluster);
+    assert_eq!(starter.config().cluster, unsalted(&files[2]).cluster);
     put(&others[0]).await;
     assert_has_key(&server).await;
     stop_all(others.into_iter().chain([server])).await;
@@ -110,34 +113,37 @@ async fn auto_rejoin_replaces_a_lost_member_and_then_its_outdated_volume() {
     for (server, ..) in &started {
         assert_has_key(server).await;
     }
-    let (server, _, first) = started.pop().unwrap();
+    let (server, starter) = started.pop().unwrap();
+    let first = starter.config();
     server.stop().await;
 
     let volume = directory.path().join("volume");
     fs::rename(&first.data_dir, &volume).unwrap();
-    let (server, _, second) = start(&files[2]).await;
+    let (server, starter) = start(&files[2]).await;
+    let second = starter.config();
     assert!(second.member > first.member);
     server.stop().await;
 
     fs::remove_dir_all(&first.data_dir).unwrap();
     fs::rename(&volume, &first.data_dir).unwrap();
-    let (server, mut starter, mut config) = start(&files[2]).await;
-    stop_for_restart(server, &mut starter, &mut config).await;
-    assert!(config.member > second.member);
-    let server = starter.start(&mut config).await.unwrap();
+    let (server, mut starter) = start(&files[2]).await;
+    stop_for_restart(server, &mut starter).await;
+    assert!(starter.config().member > second.member);
+    let server = starter.start().await.unwrap();
     assert_has_key(&server).await;
     server.stop().await;
 
+    let mut config = starter.config().clone();
     let third = config.member;
     config.members.retain(|member| member.id == third);
-    fs::remove_dir_all(&config.data_dir).unwrap();
-    let mut starter = Starter::new(&files[2], &config);
+    fs::remove_dir_all(&starter.config().data_dir).unwrap();
+    let mut starter = Starter::new(&files[2], config);
     assert!(!starter.has_peer_settings());
     starter.add_peers(first.peer_addresses().into_values());
     starter.require_configured_cluster(&ConfigFile { cluster: Some(9), ..files[2].clone() });
-    assert!(starter.replace(&mut config).await.unwrap_err().is_refusal());
+    assert!(starter.replace().await.unwrap_err().is_refusal());
     starter.require_configured_cluster(&files[2]);
-    starter.replace(&mut config).await.unwrap();
-    assert!(config.member > third);
+    starter.replace().await.unwrap();
+    assert!(starter.config().member > third);
     stop_all(started.into_iter().map(|(server, ..)| server)).await;
 }

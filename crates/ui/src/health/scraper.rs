@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use kvraft_base::Address;
 use kvraft_client::diagnosis::without_scheme;
 use kvraft_net::tls::{Connector, Expiry, Stream, TlsSettings};
 use tokio::{
@@ -80,17 +81,16 @@ impl Scraper {
 
     /// Uses HTTP/1, because etcd treats every plain-text HTTP/2 connection as gRPC.
     async fn fetch(&self, path: &str) -> Result<Page> {
-        let socket =
-            self.address.split_once("://").filter(|(scheme, _)| scheme.starts_with("unix"));
-        let (stream, name) = match socket {
-            Some((_, file)) => {
-                let name = file.rsplit('/').next().unwrap_or(file);
-                (Stream::open(UnixStream::connect(file).await?), name)
-            }
-            None => {
-                let name = without_scheme(&self.address);
-                (Stream::open(TcpStream::connect(name).await?), name)
-            }
+        let address = Address::new(&self.address);
+        let (stream, name) = if address.is_unix() {
+            let file = address.target;
+            (
+                Stream::open(UnixStream::connect(file).await?),
+                file.rsplit('/').next().unwrap_or(file),
+            )
+        } else {
+            let name = without_scheme(&self.address);
+            (Stream::open(TcpStream::connect(name).await?), name)
         };
         let (stream, expiry) = match &self.tls {
             Some(tls) => tls.connect_with_expiry(name, stream).await?,
@@ -118,8 +118,5 @@ impl Scraper {
 /// Whether connections to an address use TLS. The scheme decides, and otherwise the settings.
 #[must_use]
 pub fn uses_tls(address: &str, tls: Option<&TlsSettings>) -> bool {
-    match address.split_once("://") {
-        Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
-        None => tls.is_some(),
-    }
+    Address::new(address).has_tls().unwrap_or_else(|| tls.is_some())
 }

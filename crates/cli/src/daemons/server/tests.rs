@@ -4,13 +4,18 @@ use std::fs;
 
 use clap::Parser as _;
 use kvraft_base::{ClusterId, MemberId, Members, MembersDraft};
+use kvraft_bootstrap::Resolved;
 use kvraft_server::{RealDisk, derived_id};
 use kvraft_store::Identity;
 
 use super::*;
 
-fn resolve_line(line: &str) -> Result<Bootstrap> {
+fn bootstrap_line(line: &str) -> Result<Bootstrap> {
     resolve(&ServerArgs::parse_from(line.split_whitespace()))
+}
+
+fn resolve_line(line: &str) -> Result<Resolved> {
+    Ok(bootstrap_line(line)?.resolve()?)
 }
 
 /// A temporary directory with a configuration file and the data directory of a member of cluster
@@ -43,25 +48,29 @@ impl Fixture {
         self.0.path().join("data")
     }
 
-    /// Resolves `text` as a configuration file, with further flags.
-    fn resolve(&self, text: &str, flags: &str) -> Result<Bootstrap> {
+    /// Reads `text` as a configuration file, with further flags.
+    fn bootstrap(&self, text: &str, flags: &str) -> Result<Bootstrap> {
         let path = self.0.path().join("server.toml");
         let listen = "listen-client = '127.0.0.1:2379'\nlisten-peer = '127.0.0.1:2380'\n";
         fs::write(&path, format!("data-dir = 'data'\n{listen}{text}")).unwrap();
-        resolve_line(&format!("server --config {} {flags}", path.display()))
+        bootstrap_line(&format!("server --config {} {flags}", path.display()))
     }
 
-    fn file(&self, text: &str) -> Bootstrap {
+    fn resolve(&self, text: &str, flags: &str) -> Result<Resolved> {
+        Ok(self.bootstrap(text, flags)?.resolve()?)
+    }
+
+    fn file(&self, text: &str) -> Resolved {
         self.resolve(text, "").unwrap()
     }
 
     fn error(&self, text: &str) -> String {
-        format!("{:#}", self.resolve(text, "").and_then(|server| check(&server)).unwrap_err())
+        format!("{:#}", self.bootstrap(text, "").and_then(|server| check(&server)).unwrap_err())
     }
 }
 
-fn assert_restarts(server: &Bootstrap) {
-    assert!(server.check_data_dir().unwrap() && *server.origin() == Origin::Data);
+fn assert_restarts(server: &Resolved) {
+    assert!(server.check_data_dir().unwrap() && server.origin == Origin::Data);
 }
 
 /// The member settings in the configuration file that kvraft's packages install.
@@ -72,7 +81,7 @@ fn unset_ids_come_from_the_data_directory() {
     let fixture = Fixture::founder();
     for text in ["name = 'd'", "", "member = 5", "cluster = 77"] {
         let server = fixture.file(text);
-        assert_eq!((server.config().member.0, server.config().cluster.0), (5, 77), "{text}");
+        assert_eq!((server.config.member.0, server.config.cluster.0), (5, 77), "{text}");
         assert_restarts(&server);
     }
 }
@@ -86,7 +95,7 @@ fn coordinator_supplies_the_membership_unless_members_are_listed() {
     assert_restarts(&resolve_line(&line).unwrap());
     assert_restarts(&fixture.file(&format!("{coord}member = 5")));
     fs::remove_dir_all(data).unwrap();
-    assert_eq!(*resolve_line(&line).unwrap().origin(), Origin::Coordinator(Some(MemberId(5))));
+    assert_eq!(resolve_line(&line).unwrap().origin, Origin::Coordinator(Some(MemberId(5))));
     for (text, origin) in [
         ("", Origin::Coordinator(None)),
         ("name = 'a'", Origin::Coordinator(None)),
@@ -94,10 +103,10 @@ fn coordinator_supplies_the_membership_unless_members_are_listed() {
         (PACKAGED, Origin::Settings),
     ] {
         let server = fixture.file(&format!("{coord}{text}"));
-        assert_eq!(*server.origin(), origin, "{text}");
-        check(&server).unwrap();
+        assert_eq!(server.origin, origin, "{text}");
+        check(&fixture.bootstrap(&format!("{coord}{text}"), "").unwrap()).unwrap();
     }
-    assert_eq!(*fixture.resolve(coord, "--join 127.0.0.1:2").unwrap().origin(), Origin::Cluster);
+    assert_eq!(fixture.resolve(coord, "--join 127.0.0.1:2").unwrap().origin, Origin::Cluster);
 }
 
 #[test]
@@ -108,7 +117,7 @@ fn check_rejects_settings_that_cannot_start() {
     fs::remove_dir_all(fixture.data()).unwrap();
     let unlisted = PACKAGED.replace("member = 1", "member = 2");
     assert!(fixture.error(&unlisted).contains("this server's id, 2, is not among them"));
-    let joining = fixture.resolve(&unlisted, "--join 127.0.0.1:1").unwrap();
+    let joining = fixture.bootstrap(&unlisted, "--join 127.0.0.1:1").unwrap();
     assert!(check(&joining).unwrap().contains("is new"));
 }
 
@@ -135,14 +144,14 @@ fn replacement_reuses_the_name_and_settings_of_a_founder() {
     for flags in ["", join] {
         let server = fixture.resolve(&text, flags).unwrap();
         assert_restarts(&server);
-        assert_eq!(server.config().own_info().peer_addresses, ["c:1"]);
+        assert_eq!(server.config.own_info().peer_addresses, ["c:1"]);
     }
     // Another member's directory is rejected.
     fixture.file(&text.replace("id = 1", "id = 5")).check_data_dir().unwrap_err();
     fs::remove_dir_all(fixture.data()).unwrap();
     for (name, peer) in [("c", "c:1"), ("d", "127.0.0.1:2380")] {
         let server = fixture.resolve(&format!("name = '{name}'\n{list}"), join).unwrap();
-        let own = server.config().own_info();
+        let own = server.config.own_info();
         assert_eq!((own.name, own.peer_addresses), (name.to_owned(), vec![peer.to_owned()]));
     }
 }
@@ -156,12 +165,12 @@ fn join_setting_applies_only_to_a_new_server() {
     }
     let advertised = PACKAGED.replace(" }", ", client = 'pub:9' }");
     let server = fixture.file(&format!("{join}{advertised}"));
-    assert_eq!(server.config().own_info().client_addresses, ["pub:9"]);
+    assert_eq!(server.config.own_info().client_addresses, ["pub:9"]);
     fs::remove_dir_all(fixture.data()).unwrap();
     let printed = ConfigFile::parse(&fixture.file(join).to_toml().unwrap()).unwrap();
     assert!(printed.join == ["127.0.0.1:1"] && printed.learner);
     let founder = fixture.resolve(join, "--member 1 --initial-cluster 1=a:1").unwrap();
-    assert_eq!(*founder.origin(), Origin::Settings);
+    assert_eq!(founder.origin, Origin::Settings);
 }
 
 #[test]
@@ -193,7 +202,7 @@ fn file_without_members_is_rejected_with_lines_that_fix_it() {
         let error = fixture.error(text);
         assert!(error.contains("`members` is missing"), "{error}");
         let fix: Vec<_> = error.lines().filter(|line| line.starts_with(' ')).collect();
-        fixture.file(&format!("{text}\n{}", fix.join("\n"))).config().first_members().unwrap();
+        fixture.file(&format!("{text}\n{}", fix.join("\n"))).config.first_members().unwrap();
     }
 }
 
@@ -202,7 +211,7 @@ fn advertised_scheme_is_kept_if_it_differs_from_the_servers() {
     for (given, kept) in [("a:1", "a:1"), ("http://a:1", "a:1"), ("https://a:1/", "https://a:1")] {
         let line = format!("server --data-dir /none/data --advertise-client {given}");
         let server = resolve_line(&line).unwrap();
-        assert_eq!(server.config().members[0].client, kept);
-        assert_eq!(server.config().own_addresses().1, "a:1");
+        assert_eq!(server.config.members[0].client, kept);
+        assert_eq!(server.config.own_addresses().1, "a:1");
     }
 }

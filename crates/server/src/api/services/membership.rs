@@ -1,7 +1,6 @@
 //! Converts members, their URLs and rejected changes to etcd's messages and errors.
 
-use kvraft_backup::member_url;
-use kvraft_base::{MemberId, MemberInfo, MemberRole, Members, MembersError, limits};
+use kvraft_base::{Address, MemberId, MemberInfo, MemberRole, Members, MembersError, limits};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{ChangeError, Refusal, TransferError};
 use kvraft_replica::policy::MemberRejection;
@@ -76,19 +75,19 @@ fn peer_address(url: &str) -> Option<String> {
     if let Ok(url) = url.parse::<UnixUrl>() {
         return Some(url.to_string()).filter(|url| url.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX);
     }
-    let (scheme, address) = url.trim().split_once("://")?;
-    let (host, port) = address.rsplit_once(':')?;
+    let url = Address::new(url.trim());
+    let (host, port) = url.host_and_port()?;
     let has_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']);
     // An IPv6 address needs brackets.
     let is_unambiguous = !host.contains(':') || (host.starts_with('[') && host.ends_with(']'));
-    let fits = address.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX;
-    let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
-    let is_http = ["http", "https"].contains(&scheme);
-    (is_http && has_host && is_unambiguous && fits && has_port).then(|| address.to_owned())
+    let fits = url.target.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX;
+    let ends_with_port = port != 0 && !url.target.ends_with('/');
+    let is_http = matches!(url.scheme, Some("http" | "https"));
+    (is_http && has_host && is_unambiguous && fits && ends_with_port).then(|| url.target.to_owned())
 }
 
 fn urls(scheme: &str, addresses: &[String]) -> Vec<String> {
-    addresses.iter().map(|address| member_url(scheme, address)).collect()
+    addresses.iter().map(|address| Address::new(address).to_url(scheme)).collect()
 }
 
 /// Converts a rejected change to etcd's error.

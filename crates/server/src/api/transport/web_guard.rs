@@ -11,6 +11,7 @@
 
 use std::net::IpAddr;
 
+use kvraft_base::without_scheme;
 use parking_lot::Mutex;
 use tonic::{
     Status,
@@ -20,7 +21,7 @@ use tonic::{
 
 use super::gateway::{self, authority, without_port};
 use crate::{
-    config::{ANY_ORIGIN, ServerConfig, normalize_origin, strip_http_scheme},
+    config::{ANY_ORIGIN, ServerConfig, normalize_origin},
     net::listener::LogThrottle,
 };
 
@@ -50,7 +51,7 @@ impl WebGuard {
         let origins = config.cors.iter().filter_map(|entry| normalize_origin(entry).ok());
         let own = config.own_info();
         let advertised = own.client_addresses.iter().chain(&own.peer_addresses);
-        let hosts = advertised.map(|address| without_port(strip_http_scheme(address)).to_owned());
+        let hosts = advertised.map(|address| without_port(without_scheme(address)).to_owned());
         let hosts = hosts.chain(config.host_whitelist.iter().cloned()).collect();
         Self { origins: origins.collect(), hosts, throttle: Mutex::default() }
     }

@@ -92,10 +92,12 @@ fn file_errors_name_the_line_and_every_problem() {
 }
 
 #[test]
-fn resolving_does_not_drop_an_option_silently() {
-    let file = ConfigFile::parse(&format!("{REQUIRED}member = 1\naudit-log = 'a'")).unwrap();
-    let error = file.resolve().unwrap_err().to_string();
-    assert!(error.contains("start the server with `Bootstrap`"), "{error}");
+fn resolved_configuration_keeps_the_options() {
+    let mut file =
+        ConfigFile::alone("d".into(), ([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
+    file.set("audit-log=a").unwrap();
+    let config = file.resolve().unwrap();
+    assert_eq!(ConfigFile::from(&config).options.get("audit-log").as_deref(), Some("a"));
 }
 
 #[test]

@@ -28,7 +28,7 @@ use tokio::{
 
 use super::OptionalTracer;
 use crate::{
-    config::{MemberConfig, ServerConfig, ServerOptions, derived_id},
+    config::{MemberConfig, ServerConfig, derived_id},
     runtime::{driver::Driver, edge::ServerEdge},
 };
 
@@ -171,7 +171,6 @@ impl CoordinatorLink {
     /// Returns `None` if the server has no coordinator.
     pub(crate) fn new(
         config: &ServerConfig,
-        options: &ServerOptions,
         driver: &Arc<Driver>,
         edge: &Arc<ServerEdge>,
     ) -> Option<Self> {
@@ -186,7 +185,7 @@ impl CoordinatorLink {
             cluster: Some(config.cluster.0),
             report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
             leader_priority: Some(config.leader_priority),
-            defers_to_coordinator: options.defers_to_coordinator(config),
+            defers_to_coordinator: config.defers_to_coordinator(),
             wants_progress: false,
         };
         Some(Self {

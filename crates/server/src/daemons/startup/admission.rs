@@ -1,16 +1,13 @@
 //! Collects the facts from which [`Applicant`] decides whether a server may join a cluster.
 
 use futures::future::join_all;
-use kvraft_base::ClusterId;
+use kvraft_base::{ClusterId, without_scheme};
 use kvraft_proto::etcdserverpb::MemberListResponse;
 use kvraft_replica::startup::{Applicant, Denial, FoundCluster, ListedMember, Settings};
 
 use super::{Starter, queries::listed_member};
 use crate::{
-    config::{
-        ConfigError, ConfigFile, ServerConfig, is_derived_cluster, strip_http_scheme,
-        unsalted_cluster_id,
-    },
+    config::{ConfigError, ConfigFile, is_derived_cluster, unsalted_cluster_id},
     peers::ask_process,
     runtime::start_error::StartError,
 };
@@ -49,9 +46,9 @@ impl Starter {
     ///
     /// # Errors
     /// [`StartError`] if a key, a port or the data directory cannot be used.
-    pub async fn prepare_to_join(&mut self, config: &ServerConfig) -> Result<(), StartError> {
-        self.configure(config)?;
-        super::check_start(config).await
+    pub async fn prepare_to_join(&mut self) -> Result<(), StartError> {
+        self.configure()?;
+        super::check_start(&self.config).await
     }
 
     /// Checks that the settings allow joining the cluster that has sent `list`, at these peer
@@ -87,7 +84,7 @@ impl Starter {
         if self.applicant.needs_tokens(id) {
             let listed = members.iter().flat_map(|member| &member.info.peer_addresses);
             let mut addresses = self.queries.configured().clone();
-            addresses.extend(listed.map(|address| strip_http_scheme(address).to_owned()));
+            addresses.extend(listed.map(|address| without_scheme(address).to_owned()));
             let tls = self.queries.tls.as_deref();
             let responses = join_all(addresses.iter().map(|it| ask_process(it, tls))).await;
             let processes = responses.into_iter().flatten().filter(|it| it.cluster == id);

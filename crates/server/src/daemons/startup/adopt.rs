@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use kvraft_base::{ClusterId, DiskError, MemberId};
+use kvraft_base::DiskError;
 use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData};
 use kvraft_store::Identity;
 use tokio::{sync::watch, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY_INTERVAL, Starter, Step, replace::set_ids, revision, waiting::Obstacle};
+use super::{RETRY_INTERVAL, Starter, Step, revision, waiting::Obstacle};
 use crate::{
     api::serving::Ports,
-    config::{JoinInfo, ServerConfig},
+    config::JoinInfo,
     daemons::server::load_tls,
     disk::{
         etcd::{Converted, EtcdDirectory, progress::track},
@@ -38,10 +38,8 @@ pub(super) struct Adopter {
 
 impl Adopter {
     /// Reads etcd's files, and passes their summary to the state machine.
-    pub(super) async fn start(
-        starter: &mut Starter,
-        config: &ServerConfig,
-    ) -> Result<Self, StartError> {
+    pub(super) async fn start(starter: &mut Starter) -> Result<Self, StartError> {
+        let config = &starter.config;
         let directory = Arc::new(EtcdDirectory::open(&config.data_dir)?);
         let tls = load_tls(config)?;
         let mut tasks = JoinSet::new();
@@ -51,7 +49,7 @@ impl Adopter {
         tasks.spawn(ports.serve_unready(tls.clients, config.client_cert_auth, reason));
         tracing::info!(data = %config.data_dir.display(), "found etcd's data; checking it");
         let reader = Arc::clone(&directory);
-        let wal_dir = starter.options.etcd_wal_dir.clone();
+        let wal_dir = starter.config.options.etcd_wal_dir.clone();
         let data = run_cancellable(move |cancelled| reader.read(wal_dir.get(), cancelled));
         let data = watch::Sender::new(data.await?);
         let standby = Standby::Adopting(Arc::clone(&directory), data.subscribe());
@@ -85,21 +83,20 @@ impl Adopter {
         self.tasks.shutdown().await;
     }
 
-    /// Carries out one step. After a commit, `config` has the ids of etcd's member.
+    /// Carries out one step. After a commit, `starter` has the ids of etcd's member.
     pub(super) async fn run(
         &self,
         step: Adoption,
         starter: &mut Starter,
-        config: &mut ServerConfig,
     ) -> Result<Step, StartError> {
         let directory = Arc::clone(&self.directory);
         match step {
             Adoption::Convert(conversion) => {
-                return self.convert(*conversion, starter, config).await;
+                return self.convert(*conversion, starter).await;
             }
             Adoption::Commit => {
                 if starter.startup.settings.force_new_cluster {
-                    self.schedule_raise(starter, config).await?;
+                    self.schedule_raise(starter).await?;
                 }
                 on_thread(move || directory.commit()).await?;
             }
@@ -114,11 +111,11 @@ impl Adopter {
                 .await?;
             }
         }
-        let (cluster, member): (ClusterId, MemberId) =
-            self.data.borrow().ids.unwrap_or((config.cluster, config.member));
-        set_ids(config, cluster, member);
+        if let Some((cluster, member)) = self.data.borrow().ids {
+            starter.config = starter.config.clone().with_ids(cluster, member);
+        }
         starter.startup.on_disk(DiskState::Stored);
-        tracing::info!(member = %hex(member), "adopted etcd's data");
+        tracing::info!(member = %hex(starter.config.member), "adopted etcd's data");
         if starter.startup.settings.force_new_cluster {
             tracing::warn!(
                 "forced a new cluster with this server as its only member; remove \
@@ -129,14 +126,10 @@ impl Adopter {
     }
 
     /// Marks the copy of a forced adoption, if its revision must be raised before it serves.
-    async fn schedule_raise(
-        &self,
-        starter: &Starter,
-        config: &ServerConfig,
-    ) -> Result<(), DiskError> {
+    async fn schedule_raise(&self, starter: &Starter) -> Result<(), DiskError> {
         let stored = self.data.borrow().stored_members();
-        let is_wanted = revision::is_raise_wanted(&starter.options, stored.as_ref());
-        let cluster = self.data.borrow().ids.map_or(config.cluster, |(cluster, _)| cluster);
+        let is_wanted = revision::is_raise_wanted(&starter.config.options, stored.as_ref());
+        let cluster = self.data.borrow().ids.map_or(starter.config.cluster, |(cluster, _)| cluster);
         let directory = Arc::clone(&self.directory);
         on_thread(move || revision::schedule(&directory.open_copy()?, cluster, is_wanted)).await
     }
@@ -146,12 +139,11 @@ impl Adopter {
         &self,
         conversion: Conversion,
         starter: &mut Starter,
-        config: &ServerConfig,
     ) -> Result<Step, StartError> {
         self.report(starter, |data| data.staged = None);
         let seed = conversion.seed();
         let copy_count = 1 + u64::from(conversion.source.is_some());
-        let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
+        let reserve_bytes = starter.config.reserve_on(total_size(&starter.config.data_dir));
         let written = self.write_copy(conversion, starter).await;
         let written = written.and_then(|converted| {
             self.directory.check_space(reserve_bytes)?;
@@ -177,7 +169,7 @@ impl Adopter {
                      start again",
                     needed_bytes.div_ceil(1 << 20)
                 );
-                return Err(refusal(&config.data_dir, &reason).into());
+                return Err(refusal(&starter.config.data_dir, &reason).into());
             }
         }
         Ok(Step::DecideAgain)

@@ -25,15 +25,17 @@ pub(super) async fn provenance(config: &ServerConfig) -> Result<Provenance, Disk
 
 impl Starter {
     /// Passes the state of a directory without etcd's data to the state machine.
-    pub(super) async fn read_disk(&mut self, config: &ServerConfig) -> Result<(), StartError> {
+    pub(super) async fn read_disk(&mut self) -> Result<(), StartError> {
         let settings = &self.startup.settings;
-        let data_dir = config.data_dir.clone();
-        let disk = match (read_identity(&data_dir), &config.join) {
+        let data_dir = self.config.data_dir.clone();
+        let disk = match (read_identity(&data_dir), &self.config.join) {
             (Ok(None), Some(join)) => {
-                self.queries.add_members(&join.members, config.member);
+                self.queries.add_members(&join.members, self.config.member);
                 DiskState::Assigned
             }
-            (Ok(None), None) => DiskState::without_identity(settings, provenance(config).await?),
+            (Ok(None), None) => {
+                DiskState::without_identity(settings, provenance(&self.config).await?)
+            }
             _ if !settings.force_new_cluster => DiskState::Stored,
             _ if layout::was_forced(&data_dir)? => {
                 tracing::warn!(
@@ -44,7 +46,7 @@ impl Starter {
             }
             _ => {
                 let stored = on_thread(move || read_members(&data_dir)).await?;
-                self.queries.add_members(&stored.members, config.member);
+                self.queries.add_members(&stored.members, self.config.member);
                 DiskState::Forceable(stored)
             }
         };
@@ -54,9 +56,9 @@ impl Starter {
 
     /// Carries out a scheduled raise of the revision, chooses or changes the layout, and records
     /// whether `force-new-cluster` is set.
-    pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
-        let data_dir = config.data_dir.clone();
-        let hold = self.options.version_hold;
+    pub(super) async fn arrange_directory(&self) -> Result<(), DiskError> {
+        let data_dir = self.config.data_dir.clone();
+        let hold = self.config.options.version_hold;
         let creates_member_directory =
             self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let settings = &self.startup.settings;
@@ -65,9 +67,9 @@ impl Starter {
         // A sole member forces no new cluster, but its operator may still ask for a raise.
         let raised_cluster = match self.startup.disk() {
             DiskState::Forceable(stored)
-                if revision::is_raise_wanted(&self.options, Some(stored)) =>
+                if revision::is_raise_wanted(&self.config.options, Some(stored)) =>
             {
-                stored.cluster.filter(|cluster| *cluster == config.cluster)
+                stored.cluster.filter(|cluster| *cluster == self.config.cluster)
             }
             _ => None,
         };
@@ -92,15 +94,12 @@ impl Starter {
     }
 
     /// Makes this server the only member of a cluster with a new id, which rejects the old members.
-    pub(super) async fn force_new_cluster(
-        &self,
-        config: &mut ServerConfig,
-    ) -> Result<(), DiskError> {
+    pub(super) async fn force_new_cluster(&mut self) -> Result<(), DiskError> {
         let DiskState::Forceable(stored) = self.startup.disk() else {
             unreachable!("only a forceable directory is forced")
         };
-        let raises_revision = revision::is_raise_wanted(&self.options, Some(stored));
-        let data_dir = config.data_dir.clone();
+        let raises_revision = revision::is_raise_wanted(&self.config.options, Some(stored));
+        let data_dir = self.config.data_dir.clone();
         let cluster = ClusterId(random_u64() >> 1 | 1);
         let convert = move || {
             let disk = RealDisk::open(&data_dir)?;
@@ -109,7 +108,7 @@ impl Starter {
             converted.map_err(|error| refusal(&data_dir, &error))
         };
         let found = on_thread(convert).await?;
-        config.cluster = cluster;
+        self.config.cluster = cluster;
         tracing::warn!(
             cluster = format_args!("{cluster:x}"),
             member = %hex(found.member),

@@ -4,8 +4,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use kvraft_backup::member_url;
-use kvraft_base::{ClusterId, MemberId};
+use kvraft_base::{Address, ClusterId, MemberId};
 use kvraft_replica::startup::DerivedIds;
 use kvraft_store::{Identity, OpenError};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -36,11 +35,7 @@ impl Founder {
         let token = file.cluster_token.clone();
         let unsalted_cluster = unsalted_cluster_id(file);
         let is_derived = |id| token.is_some() && IdSalt::between(id, unsalted_cluster).is_some();
-        let own = file.members.iter().filter(|member| {
-            let has_own_name = Some(&member.name) == file.name.as_ref();
-            let has_own_id = member.id.is_some() && member.id == file.member;
-            has_own_name || has_own_id
-        });
+        let own = file.members.iter().filter(|member| file.is_own(member));
         let listed = own.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
         let listed_addresses = listed.collect();
         let states_derived_id = |member: &MemberEntry| {
@@ -54,33 +49,28 @@ impl Founder {
         Some(Self { token, unsalted_cluster, listed_addresses, has_explicit_ids })
     }
 
-    /// Changes the ids in `config` and in the data directory to those of `cluster`. The server must
-    /// be stopped. Changes nothing if the directory has been used in the meantime.
+    /// Gives the data directory the ids of `cluster`, and returns `config` with them. The server
+    /// must be stopped. Changes nothing if the directory has been used in the meantime.
     pub(super) fn adopt(
         &self,
-        config: &mut ServerConfig,
+        config: &ServerConfig,
         cluster: ClusterId,
-    ) -> Result<(), StartError> {
+    ) -> Result<ServerConfig, StartError> {
         let stored = read_identity(&config.data_dir)?;
-        let Some(ids) = self.derived_ids(config) else { return Ok(()) };
-        let Some(members) = ids.members_in(cluster) else { return Ok(()) };
+        let Some(ids) = self.derived_ids(config) else { return Ok(config.clone()) };
+        let Some(members) = ids.members_in(cluster) else { return Ok(config.clone()) };
         let member = ids.member_in(cluster, config.member);
         if let Some(stored) = stored
             && !reformat(&config.data_dir, &Identity { cluster, member, members, ..stored })?
         {
-            return Ok(());
+            return Ok(config.clone());
         }
-        for listed in &mut config.members {
-            listed.id = ids.member_in(cluster, listed.id);
-        }
-        config.cluster = cluster;
-        config.member = member;
         tracing::info!(
             cluster = format_args!("{cluster:x}"),
             member = format_args!("{member:x}"),
             "the listed members already form a cluster; using its ids"
         );
-        Ok(())
+        Ok(config.clone().with_mapped_ids(cluster, |id| ids.member_in(cluster, id)))
     }
 
     /// This server's ids and initial members, or `None` if it has no valid list of them.
@@ -100,7 +90,7 @@ impl Founder {
         let own = self.listed_addresses.iter().cloned().chain(config.own_info().peer_addresses);
         addresses.entry(config.member).or_default().extend(own);
         let scheme = if config.peer_tls.is_server_secure() { "https" } else { "http" };
-        let urls = self.listed_addresses.iter().map(|address| member_url(scheme, address));
+        let urls = self.listed_addresses.iter().map(|address| Address::new(address).to_url(scheme));
         Some(DerivedIds {
             cluster: config.cluster,
             unsalted_cluster: ClusterId(self.unsalted_cluster),

@@ -65,7 +65,7 @@ fn log_refusal(reason: String, logged: &mut String) {
 
 impl Starter {
     /// Waits until `server` must be stopped and passed to [`Self::resume`]. It is safe to cancel.
-    pub async fn monitor(&mut self, server: &Server, config: &ServerConfig) -> Restart {
+    pub async fn monitor(&mut self, server: &Server) -> Restart {
         let mut stop = self.stop.clone();
         let stopped = async {
             let found = stop.wait_for(Option::is_some).await.ok().and_then(|it| *it);
@@ -73,34 +73,34 @@ impl Starter {
             stop
         };
         let cause = tokio::select! {
-            Some(cause) = self.poll_peers(server, config) => cause,
+            Some(cause) = self.poll_peers(server) => cause,
             stop = stopped => match stop {
                 Stop::TableDiscarded => Cause::TableDiscarded,
                 Stop::Rejected => Cause::Rejected,
-                Stop::Removed => Cause::Disk(DiskState::Removed(status(server, config))),
+                Stop::Removed => Cause::Disk(DiskState::Removed(status(server, &self.config))),
             },
         };
-        self.observe(server, config);
+        self.observe(server);
         Restart(cause)
     }
 
     /// Passes the running server's members to the queries, and its status to the state machine.
-    fn observe(&mut self, server: &Server, config: &ServerConfig) {
+    fn observe(&mut self, server: &Server) {
         let membership = server.edge().status_cache.snapshot().raft.membership;
-        self.queries.discover(&membership.members, config.member);
-        self.startup.on_disk(DiskState::of_running(status(server, config)));
+        self.queries.discover(&membership.members, self.config.member);
+        self.startup.on_disk(DiskState::of_running(status(server, &self.config)));
     }
 
     /// Queries the peers until the server must restart. Returns `None` once their responses can no
     /// longer cause that, and there is no old data to reclaim.
-    async fn poll_peers(&mut self, server: &Server, config: &ServerConfig) -> Option<Cause> {
-        self.configure(config).ok()?;
-        let volume = Fingerprint::of(&config.data_dir);
+    async fn poll_peers(&mut self, server: &Server) -> Option<Cause> {
+        self.configure().ok()?;
+        let volume = Fingerprint::of(&self.config.data_dir);
         let mut logged = String::new();
         loop {
-            self.observe(server, config);
+            self.observe(server);
             let query = self.startup.query();
-            let may_act = self.startup.settings.auto_rejoin || !self.old_data(config).is_empty();
+            let may_act = self.startup.settings.auto_rejoin || !self.old_data().is_empty();
             if query == Query::Skip && !may_act {
                 return None;
             }
@@ -112,7 +112,7 @@ impl Starter {
             };
             let responses = self.queries.run(query, caller).await;
             // The server may have received entries or found a leader during the queries.
-            self.observe(server, config);
+            self.observe(server);
             match self.startup.decide(&responses) {
                 Outcome::Found(Founding::WithIds(cluster)) => {
                     return Some(Cause::OtherIds(cluster));
@@ -121,8 +121,7 @@ impl Starter {
                     return Some(Cause::Disk(self.startup.disk().clone()));
                 }
                 Outcome::Replace(targets) => {
-                    match self.request_replacement(targets, &responses, config, Some(server)).await
-                    {
+                    match self.request_replacement(targets, &responses, Some(server)).await {
                         Ok(Replacement::Granted(new)) => return Some(Cause::Replaced(new, volume)),
                         Ok(Replacement::Declined(_)) => {}
                         Err(error) => log_refusal(error.to_string(), &mut logged),
@@ -132,7 +131,7 @@ impl Starter {
                 _ => {}
             }
             let pause = if query == Query::Brief { RETRY_INTERVAL } else { CHECK_INTERVAL };
-            self.wait_and_reclaim(pause, config, server).await;
+            self.wait_and_reclaim(pause, server).await;
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kvraft_base::{MemberId, MemberInfo, Members};
+use kvraft_base::{MemberId, MemberInfo, Members, without_scheme};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::{
     Contact,
@@ -11,7 +11,7 @@ use kvraft_replica::{
 use tokio::{task::JoinSet, time};
 
 use crate::{
-    config::{ServerConfig, strip_http_scheme},
+    config::ServerConfig,
     peers::{Description, PeerTls, Responder, identify},
     runtime::start_error::StartError,
 };
@@ -82,7 +82,7 @@ impl Queries {
 
     /// Removes the schemes from `addresses`, and omits this server's own.
     fn others(&self, addresses: impl IntoIterator<Item = String>) -> BTreeSet<String> {
-        let bare = addresses.into_iter().map(|address| strip_http_scheme(&address).to_owned());
+        let bare = addresses.into_iter().map(|address| without_scheme(&address).to_owned());
         bare.filter(|address| !self.own.contains(address)).collect()
     }
 

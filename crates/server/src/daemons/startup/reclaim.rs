@@ -21,49 +21,40 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Starter {
     /// The folders of old data that the settings allow this server to reclaim.
-    pub(super) fn old_data(&self, config: &ServerConfig) -> Vec<OldData> {
+    pub(super) fn old_data(&self) -> Vec<OldData> {
         match self.startup.settings.may_rejoin() {
-            true => find_replaced(&config.data_dir),
+            true => find_replaced(&self.config.data_dir),
             false => Vec::new(),
         }
     }
 
     /// Deletes the old data that is superseded, or whose space is needed.
-    pub(super) async fn reclaim_before_start(&mut self, config: &ServerConfig) {
-        for old in self.old_data(config) {
-            let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
+    pub(super) async fn reclaim_before_start(&mut self) {
+        for old in self.old_data() {
+            let measure = measurer(&self.config);
             let is_superseded = old.is_superseded;
-            self.reclaim(old, config, || ReclaimConditions {
-                is_superseded,
-                ..measure(config, reserve_bytes)
-            })
-            .await;
+            self.reclaim(old, || ReclaimConditions { is_superseded, ..measure() }).await;
         }
     }
 
     /// Waits for at least `pause`, and meanwhile deletes the old data if its space is needed.
-    pub(super) async fn wait_and_reclaim(
-        &mut self,
-        pause: Duration,
-        config: &ServerConfig,
-        server: &Server,
-    ) {
-        if self.old_data(config).is_empty() {
+    pub(super) async fn wait_and_reclaim(&mut self, pause: Duration, server: &Server) {
+        if self.old_data().is_empty() {
             return time::sleep(pause).await;
         }
-        let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
+        let measure = measurer(&self.config);
         let status = &server.edge().status_cache;
         let conditions = || ReclaimConditions {
             may_have_leader: status.has_leader(),
             is_current_leader: status.snapshot().is_current_leader,
-            ..measure(config, reserve_bytes)
+            ..measure()
         };
         let start = Instant::now();
         while start.elapsed() < pause {
             let now = kvraft_base::Instant::ZERO + self.created_at.elapsed();
             if self.reclaimer.begin_attempt(now, conditions()) {
-                for old in self.old_data(config) {
-                    self.reclaim(old, config, conditions).await;
+                for old in self.old_data() {
+                    self.reclaim(old, conditions).await;
                 }
             }
             time::sleep(MEASURE_INTERVAL).await;
@@ -74,7 +65,6 @@ impl Starter {
     async fn reclaim(
         &mut self,
         OldData { path: folder, .. }: OldData,
-        config: &ServerConfig,
         conditions: impl Fn() -> ReclaimConditions,
     ) {
         if !conditions().allow_deletion() {
@@ -85,7 +75,7 @@ impl Starter {
         // An unreadable directory has no ids, so it is kept.
         let old_data = on_thread(move || read_provenance(&read)).await.unwrap_or_default();
         let reports = self.queries.run(Query::Full, None).await.reports(&self.startup.settings);
-        match conditions().decide(&old_data, config.cluster, &reports) {
+        match conditions().decide(&old_data, self.config.cluster, &reports) {
             ReclaimStep::Keep => {}
             ReclaimStep::Unproven => tracing::warn!(
                 path,
@@ -102,13 +92,15 @@ impl Starter {
     }
 }
 
-/// The conditions of a server that has not started yet.
-fn measure(config: &ServerConfig, reserve_bytes: u64) -> ReclaimConditions {
-    ReclaimConditions {
+/// Returns a function that measures the conditions of a server that has not started yet.
+fn measurer(config: &ServerConfig) -> impl Fn() -> ReclaimConditions + use<> {
+    let data_dir = config.data_dir.clone();
+    let reserve_bytes = config.reserve_on(total_size(&data_dir));
+    move || ReclaimConditions {
         may_have_leader: true,
         is_current_leader: false,
         is_superseded: false,
-        free_bytes: free_bytes(&config.data_dir),
+        free_bytes: free_bytes(&data_dir),
         reserve_bytes,
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::{Starter, directory::provenance};
 use crate::{
-    config::{JoinInfo, MemberConfig, ServerConfig},
+    config::{MemberConfig, ServerConfig},
     daemons::server::{Server, check_start, new_incarnation},
     disk::old_data::{Fingerprint, set_aside},
     net::listener::Port,
@@ -49,12 +49,11 @@ impl Starter {
         &self,
         targets: Vec<Target>,
         responses: &Responses,
-        config: &ServerConfig,
         server: Option<&Server>,
     ) -> Result<Replacement, StartError> {
         let settings = &self.startup.settings;
         let tls = self.queries.tls.as_deref();
-        let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
+        let timeout = self.config.request_time_max() + ROUND_TRIP_TIME_MAX;
         let peers = server.and_then(|server| server.edge().peers.get());
         let incarnation = peers.map_or_else(new_incarnation, PeerNet::incarnation);
         let mut reasons = Vec::new();
@@ -74,7 +73,9 @@ impl Starter {
                 let addresses = peer.members.iter().flat_map(|it| it.info.peer_addresses.clone());
                 let standby =
                     Standby::Rejoining { incarnation, member_addresses: addresses.collect() };
-                listener.spawn(standby.serve(Port::bind_peers(config)?, self.queries.tls.clone()));
+                listener.spawn(
+                    standby.serve(Port::bind_peers(&self.config)?, self.queries.tls.clone()),
+                );
             }
             let addresses = settings.addresses_to_replace(peer, target.member);
             let request = ReplaceRequest { member: target.member, addresses, incarnation };
@@ -95,20 +96,37 @@ impl Starter {
         Ok(Replacement::Declined(reasons))
     }
 
-    /// Sets the old data aside, and gives `config` the new member's ids.
+    /// Sets the old data aside, and takes the new member's ids.
     pub(super) async fn become_member(
         &mut self,
         NewMember { cluster, member, list, proof }: NewMember,
         volume: Fingerprint,
-        config: &mut ServerConfig,
     ) -> Result<(), StartError> {
-        let join = JoinInfo::from_list(&list)?;
-        clear_directory(config, volume, proof).await?;
-        set_ids(config, cluster, member);
-        config.join = Some(join);
+        let joined = self.config.as_member(cluster, member, &list)?;
+        clear_directory(&self.config, volume, proof).await?;
+        self.config = joined;
         self.startup.on_disk(DiskState::Assigned);
         tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
         Ok(())
+    }
+
+    /// Takes the ids and members of a cluster that is not founded yet. The settings may lack
+    /// them, because they were resolved for a directory with data.
+    pub(super) fn start_over(&mut self, member: MemberId, peer: &RunningPeer) {
+        let own = self.config.members.iter().find(|it| it.id == self.config.member).cloned();
+        let convert = |ListedMember { id, info, .. }: &ListedMember| match &own {
+            Some(own) if *id == member => MemberConfig { id: member, ..own.clone() },
+            _ => MemberConfig {
+                id: *id,
+                name: info.name.clone(),
+                peer: info.peer_addresses.join(","),
+                client: info.client_addresses.join(","),
+            },
+        };
+        self.config.members = peer.members.iter().map(convert).collect();
+        self.config.cluster = peer.cluster;
+        self.config.member = member;
+        tracing::warn!("the cluster was never founded; starting as an initial member");
     }
 }
 
@@ -152,16 +170,6 @@ fn to_proto(ListedMember { id, info, is_learner }: ListedMember) -> pb::Member {
     }
 }
 
-/// Changes this server's ids, and keeps its addresses.
-pub(super) fn set_ids(config: &mut ServerConfig, cluster: ClusterId, member: MemberId) {
-    let old = config.member;
-    // Drop any other entry that has the new id, so that ids stay unique.
-    config.members.retain(|listed| listed.id == old || listed.id != member);
-    config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
-    config.cluster = cluster;
-    config.member = member;
-}
-
 /// Moves the old member's files out of the way.
 pub(super) async fn clear_directory(
     config: &ServerConfig,
@@ -176,23 +184,4 @@ pub(super) async fn clear_directory(
         );
     }
     Ok(())
-}
-
-/// Gives `config` the ids and members of a cluster that is not founded yet. The settings may lack
-/// them, because they were resolved for a directory with data.
-pub(super) fn start_over(config: &mut ServerConfig, member: MemberId, peer: &RunningPeer) {
-    let own = config.members.iter().find(|it| it.id == config.member).cloned();
-    let convert = |ListedMember { id, info, .. }: &ListedMember| match &own {
-        Some(own) if *id == member => MemberConfig { id: member, ..own.clone() },
-        _ => MemberConfig {
-            id: *id,
-            name: info.name.clone(),
-            peer: info.peer_addresses.join(","),
-            client: info.client_addresses.join(","),
-        },
-    };
-    config.members = peer.members.iter().map(convert).collect();
-    config.cluster = peer.cluster;
-    config.member = member;
-    tracing::warn!("the cluster was never founded; starting as an initial member");
 }

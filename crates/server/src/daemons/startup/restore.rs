@@ -19,7 +19,7 @@ use crate::{
     config::{ConfigError, FilePath, ServerConfig, ServerOptions, derived_id},
     daemons::{
         root_password,
-        server::{check_layout, check_start, load_tls, read_identity},
+        server::{check_start, load_tls, read_identity},
     },
     disk::{
         RealDisk,
@@ -42,39 +42,31 @@ use crate::{
 
 impl Starter {
     /// Carries out the option `restore-from`, before [`Self::start`]. This waits until all initial
-    /// members have restored the backup, and then updates the ids in `config` and returns true. It
+    /// members have restored the backup, and then takes the new ids and returns true. It
     /// returns false if the server has data or must join a cluster. It is safe to cancel.
     ///
     /// # Errors
     /// [`StartError`] if the settings, the backup or the data directory cannot be used.
-    pub async fn restore(
-        &mut self,
-        config: &mut ServerConfig,
-        read: BackupReader,
-    ) -> Result<bool, StartError> {
-        if !self.options.restore_from.is_set() {
-            return Ok(false);
-        }
-        self.configure(config)?;
-        check_layout(&config.data_dir, &self.options)?;
-        let volume = Fingerprint::of(&config.data_dir);
-        if let Some(reason) = self.reason_not_to_restore(config).await? {
+    pub async fn restore(&mut self, read: BackupReader) -> Result<bool, StartError> {
+        self.configure()?;
+        let volume = Fingerprint::of(&self.config.data_dir);
+        if let Some(reason) = self.reason_not_to_restore().await? {
             tracing::warn!("restore-from is ignored, because {reason}");
             return Ok(false);
         }
-        if root_password::prepare(config, &self.options).await?.is_some() {
+        if root_password::prepare(&self.config).await?.is_some() {
             // The start uses the stored hash: a password in a pipe cannot be read twice.
-            self.options.root_password_file = FilePath::default();
-            self.options.root_password_variable.clear();
+            self.config.options.root_password_file = FilePath::default();
+            self.config.options.root_password_variable.clear();
         }
-        check_start(config).await?;
-        let mut restorer = Restorer::start(self, config)?;
-        let agreed = restorer.run(self, config, volume, read).await;
+        check_start(&self.config).await?;
+        let mut restorer = Restorer::start(self)?;
+        let agreed = restorer.run(self, volume, read).await;
         restorer.tasks.shutdown().await;
         let agreed = match agreed {
             Ok(agreed) => agreed,
             Err(error) => {
-                restorer.abandon(config);
+                restorer.abandon(&self.config);
                 return Err(error);
             }
         };
@@ -85,7 +77,7 @@ impl Starter {
             );
             return Ok(false);
         };
-        restorer.commit(copy, config, &self.options)?;
+        self.config = restorer.commit(copy, &self.config)?;
         Ok(true)
     }
 
@@ -120,14 +112,11 @@ impl Starter {
         result
     }
 
-    async fn reason_not_to_restore(
-        &self,
-        config: &ServerConfig,
-    ) -> Result<Option<&'static str>, DiskError> {
-        let is_unformatted = matches!(read_identity(&config.data_dir), Ok(None));
+    async fn reason_not_to_restore(&self) -> Result<Option<&'static str>, DiskError> {
+        let is_unformatted = matches!(read_identity(&self.config.data_dir), Ok(None));
         let is_empty = is_unformatted
-            && !holds_etcd_data(&config.data_dir)
-            && !provenance(config).await?.has_data;
+            && !holds_etcd_data(&self.config.data_dir)
+            && !provenance(&self.config).await?.has_data;
         Ok(Restore::reason_to_ignore(&self.startup.settings, is_empty))
     }
 }
@@ -143,13 +132,14 @@ struct Restorer {
 
 impl Restorer {
     /// Opens or resumes the staged restore, and starts to serve probes and peers.
-    fn start(starter: &Starter, config: &ServerConfig) -> Result<Self, StartError> {
+    fn start(starter: &Starter) -> Result<Self, StartError> {
+        let config = &starter.config;
         let derived = &starter.startup.settings.derived;
         let restore = Restore {
             cluster: config.cluster,
             members: config.first_members()?,
             derived: if starter.may_change_ids() { derived.clone() } else { None },
-            start_revision: starter.options.restore_start_revision,
+            start_revision: config.options.restore_start_revision,
             accepts_remote_peers: config.accepts_remote_peers(),
         };
         let staged = run_blocking(|| StagedRestore::open(&config.data_dir))?;
@@ -165,7 +155,7 @@ impl Restorer {
         let state = watch::Sender::new(RestoreState {
             report: RestoreReport {
                 member: config.member,
-                settings: hash_settings(&restore, config, &starter.options),
+                settings: hash_settings(&restore, config),
                 directory: staged.directory,
                 ..RestoreReport::default()
             },
@@ -187,10 +177,10 @@ impl Restorer {
     async fn run(
         &mut self,
         starter: &mut Starter,
-        config: &ServerConfig,
         volume: Fingerprint,
         read: BackupReader,
     ) -> Result<Option<RestoredCopy>, StartError> {
+        let config = &starter.config;
         let mut log = WaitLog::default();
         let listening_since = Instant::now();
         loop {
@@ -212,13 +202,13 @@ impl Restorer {
                     self.state.send_modify(|state| state.report.attempt = attempt);
                 }
                 RestoreStep::Read(revision) => {
-                    let (founding, revision) = self.read(revision, &starter.options, read).await?;
+                    let (founding, revision) = self.read(revision, &config.options, read).await?;
                     let cluster = self.restore.new_cluster_id(random_u64());
                     let copy = RestoredCopy { attempt: own.attempt, cluster, founding, revision };
                     self.finish_copy(copy, config)?;
                 }
                 RestoreStep::Fetch(source, copy) => {
-                    match self.fetch(&source, copy, starter, config).await {
+                    match self.fetch(&source, copy, starter).await {
                         Ok(()) => self.finish_copy(copy, config)?,
                         Err(FetchError::Disk(error)) => return Err(error.into()),
                         Err(FetchError::Peer(reason)) => {
@@ -274,7 +264,6 @@ impl Restorer {
         source: &str,
         copy: RestoredCopy,
         starter: &Starter,
-        config: &ServerConfig,
     ) -> Result<(), FetchError> {
         self.discard_copy()?;
         tracing::info!(source, "fetching the restored data");
@@ -282,7 +271,7 @@ impl Restorer {
         // Dropping this future cancels the transfer.
         let track = |size| track("fetching the restored data", size, &CancellationToken::new());
         let tls = starter.queries.tls.as_deref();
-        fetch_restored(source, tls, copy, config.member, &disk, track).await?;
+        fetch_restored(source, tls, copy, starter.config.member, &disk, track).await?;
         let notes = format!("the log of the member at {source} has the age of the restored data");
         Ok(self.record_notes(&notes)?)
     }
@@ -311,8 +300,7 @@ impl Restorer {
 
     /// Gives a complete copy this server's identity, and offers it to the peers.
     fn finish_copy(&mut self, copy: RestoredCopy, config: &ServerConfig) -> Result<(), StartError> {
-        let mut restored = config.clone();
-        self.set_ids(&mut restored, copy);
+        let restored = self.with_ids_of(copy, config);
         let identity = Identity {
             cluster: restored.cluster,
             member: restored.member,
@@ -336,22 +324,14 @@ impl Restorer {
         Ok(())
     }
 
-    fn set_ids(&self, config: &mut ServerConfig, copy: RestoredCopy) {
-        config.cluster = copy.cluster;
-        config.member = self.restore.member_in(copy.cluster, config.member);
-        for listed in &mut config.members {
-            listed.id = self.restore.member_in(copy.cluster, listed.id);
-        }
+    fn with_ids_of(&self, copy: RestoredCopy, config: &ServerConfig) -> ServerConfig {
+        config.clone().with_mapped_ids(copy.cluster, |id| self.restore.member_in(copy.cluster, id))
     }
 
-    /// Makes the copy this server's data, and gives `config` its ids.
-    fn commit(
-        self,
-        copy: RestoredCopy,
-        config: &mut ServerConfig,
-        options: &ServerOptions,
-    ) -> Result<(), DiskError> {
-        self.set_ids(config, copy);
+    /// Makes the copy this server's data, and returns `config` with its ids.
+    fn commit(self, copy: RestoredCopy, config: &ServerConfig) -> Result<ServerConfig, DiskError> {
+        let config = self.with_ids_of(copy, config);
+        let options = &config.options;
         let hold = options.version_hold;
         let wants_member_directory =
             options.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
@@ -363,7 +343,7 @@ impl Restorer {
             revision = copy.revision.0,
             "restored the backup"
         );
-        Ok(())
+        Ok(config)
     }
 }
 
@@ -379,7 +359,8 @@ fn log_notes(notes: &str) {
 }
 
 /// Hashes everything that determines the restored data and the members' ids.
-fn hash_settings(restore: &Restore, config: &ServerConfig, options: &ServerOptions) -> u64 {
+fn hash_settings(restore: &Restore, config: &ServerConfig) -> u64 {
+    let options = &config.options;
     let number = |revision: Option<Revision>| revision.map_or(0, |it| it.0).to_string();
     // Members of different releases must compute the same hash, so keep this form and order.
     let mut parts = vec![

@@ -27,7 +27,7 @@ use rustix::{
 };
 
 use crate::{
-    config::{ServerConfig, ServerOptions},
+    config::ServerConfig,
     disk::{RealDisk, total_size},
 };
 
@@ -113,7 +113,6 @@ impl Destination {
     pub(super) fn open(
         path: &str,
         config: &ServerConfig,
-        options: &ServerOptions,
         is_disk_low: Box<dyn Fn() -> bool + Send>,
     ) -> io::Result<Self> {
         let path = absolute(path)?;
@@ -126,7 +125,7 @@ impl Destination {
         let file = open_private(&path)?;
         let data = RealDisk::inspect(&config.data_dir).map_err(io::Error::other)?;
         let shares_disk = file.metadata()?.dev() == data.path().metadata()?.dev();
-        let size_bytes_max = match options.audit_log_size.0 {
+        let size_bytes_max = match config.options.audit_log_size.0 {
             0 => u64::MAX,
             size if shares_disk => total_size(&config.data_dir).cap(size, DiskShare::File),
             size => size,
@@ -146,7 +145,7 @@ impl Destination {
             has_sync_failed: false,
             size_bytes_max,
             unrotated_bytes: 0,
-            rotated_count_max: match options.audit_log_files {
+            rotated_count_max: match config.options.audit_log_files {
                 0 => u64::MAX,
                 count => count,
             },

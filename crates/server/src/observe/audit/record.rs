@@ -7,7 +7,7 @@
 use std::{borrow::Cow, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
-use kvraft_base::Escaped;
+use kvraft_base::{Address, Escaped};
 
 /// Longer keys and names are cut. Escaping can make them five times as long.
 const TEXT_SIZE_BYTES_MAX: usize = 1024;
@@ -246,10 +246,9 @@ impl Fields {
     }
 
     fn address(&mut self, address: &str) {
-        if let Some((host, port)) = address.rsplit_once(':')
-            && let Ok(port) = port.parse::<u16>()
-        {
-            let host = host.trim_matches(['[', ']']);
+        let parts = Address::new(address);
+        if let Some((_, port)) = parts.host_and_port() {
+            let host = parts.host();
             self.text("address", host.as_bytes());
             if host.parse::<IpAddr>().is_ok() {
                 self.text("ip", host.as_bytes());

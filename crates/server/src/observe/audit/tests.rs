@@ -15,13 +15,12 @@ fn start(folder: &Path, settings: &[(&str, &str)], is_low: Arc<AtomicBool>) -> A
     let address = "127.0.0.1:0".parse().unwrap();
     let mut config = ServerConfig::alone(folder.to_owned(), address, address);
     config.limits.disk_reserve = 0;
-    let mut options = ServerOptions::default();
-    options.set("audit-log", folder.join("log").to_str().unwrap()).unwrap();
+    config.options.set("audit-log", folder.join("log").to_str().unwrap()).unwrap();
     for (key, value) in settings {
-        options.set(key, value).unwrap();
+        config.options.set(key, value).unwrap();
     }
     let is_low = move || is_low.load(Ordering::Relaxed);
-    AuditWriter::start(&config, &options, MemoryBudget::new(64 << 20), is_low).unwrap().unwrap()
+    AuditWriter::start(&config, MemoryBudget::new(64 << 20), is_low).unwrap().unwrap()
 }
 
 fn append(log: &AuditLog, revision: i64, admission: Option<Admission>) {

@@ -7,7 +7,8 @@
 
 use std::net::IpAddr;
 
-use kvraft_client::diagnosis::{OTHER_CLUSTER, without_scheme};
+use kvraft_base::Address;
+use kvraft_client::diagnosis::OTHER_CLUSTER;
 use kvraft_net::control::{ServerState, ServerStatus};
 
 use super::Cluster;
@@ -128,8 +129,8 @@ impl Cluster<'_> {
 
 /// The host of the member's peer address, or a placeholder.
 pub(super) fn host(member: &Observation) -> &str {
-    let address = member.member.peer_ur_ls.first().map_or("", |url| without_scheme(url));
-    let host = address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
+    let address = Address::new(member.member.peer_ur_ls.first().map_or("", String::as_str));
+    let host = address.host_and_port().map_or("", |_| address.host());
     if is_plain(host) { host } else { "HOST" }
 }
 
