@@ -45,7 +45,7 @@ use self::{
 };
 use super::{
     root_password,
-    server::{Server, check_start, exit_process, read_identity},
+    server::{Server, check_layout, check_start, exit_process, read_identity},
 };
 use crate::{
     config::{ConfigFile, ServerConfig, unsalted_cluster_id},
@@ -171,9 +171,8 @@ impl Starter {
         self.queries.add(addresses);
     }
 
-    /// Starts the server, once the caller has run [`check_layout`](super::server::check_layout).
-    /// This may wait for other servers indefinitely, and may change the ids. If it is cancelled,
-    /// the data directory is left as after a crash.
+    /// Starts the server. This may wait for other servers indefinitely, and may change the ids. If
+    /// it is cancelled, the data directory is left as after a crash.
     ///
     /// # Errors
     /// [`StartError`], also if the server must not start on its data.
@@ -187,6 +186,8 @@ impl Starter {
             );
         }
         crate::observe::audit::check(&self.config.options)?;
+        // The directory may have changed since the caller's check, especially before a restart.
+        check_layout(&self.config.data_dir, &self.config.options)?;
         // Before any wait, because the next start may lack the password.
         root_password::prepare(&self.config).await?;
         if layout::holds_etcd_data(&self.config.data_dir) {
