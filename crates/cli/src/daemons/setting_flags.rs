@@ -76,6 +76,9 @@ fn flag(setting: &'static Setting) -> Arg {
 }
 
 fn parse(setting: &Setting, text: &str) -> Result<Value, String> {
+    if text.is_empty() && setting.key.ends_with("-file") {
+        return Err("expected the path of a file".to_owned());
+    }
     // A file's name may resemble a number.
     let is_text = setting.value.starts_with('"');
     let value = if is_text { text.into() } else { setting.parse_value(text) };
