@@ -112,7 +112,7 @@ struct TargetArgs {
   kvraft member update d --peer 10.0.0.14:2380")]
 struct UpdateArgs {
     /// The new peer addresses, separated by commas
-    #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_member_address)]
+    #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',', value_parser = parse_peer)]
     peer: Vec<String>,
     #[command(flatten)]
     target: TargetArgs,
@@ -241,6 +241,11 @@ fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     let urls: Vec<String> =
         urls.map(|url| url.strip_prefix("http://").unwrap_or(url).to_owned()).collect();
     if urls.is_empty() { given } else { urls }
+}
+
+/// Parses a peer address, which may be the URL of a Unix socket.
+fn parse_peer(text: &str) -> Result<String, String> {
+    text.parse::<kvraft_server::UnixUrl>().map(String::from).or_else(|_| parse_member_address(text))
 }
 
 /// The listen address for an advertised address. A host name maps to all interfaces.
