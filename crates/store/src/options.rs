@@ -7,6 +7,9 @@ pub struct Options {
     pub segment_size_bytes: u64,
     /// Size at which a record segment is full. Cleaning one needs up to this much free space.
     pub record_segment_size_bytes: u64,
+    /// Size of one write to a record segment. The limits for reading and writing back several
+    /// records at once are multiples of it. Only tests lower it, so that small values cross them.
+    pub record_buffer_size_bytes: usize,
     /// Maximum size of the journal entries retained only for slightly lagging followers. See
     /// [`Journal::trim`](crate::Journal::trim) for the exception.
     pub retained_size_bytes: u64,
@@ -38,6 +41,7 @@ impl Default for Options {
         Self {
             segment_size_bytes: 64 * 1024 * 1024,
             record_segment_size_bytes: 32 * 1024 * 1024,
+            record_buffer_size_bytes: 64 * 1024,
             retained_size_bytes: 64 * 1024 * 1024,
             reserve_size_bytes: 64 * 1024 * 1024,
             quota_size_bytes: 0,

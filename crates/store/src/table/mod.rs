@@ -93,6 +93,7 @@ struct Store {
     database: Database,
     blocks: Arc<Blocks>,
     segments: Shared,
+    sizes: Sizes,
     /// Table size in bytes from which a commit records the free pages.
     quick_repair_from_bytes: u64,
     /// The file, if it was opened for an inspection.
@@ -130,8 +131,9 @@ impl Store {
         let quick_repair_from_bytes = options.quick_repair_from_bytes;
         let database = opened.map_err(|error| fault(&blocks, &error))?;
         let segments = Shared::new(options.cache_size_bytes);
+        let sizes = Sizes::new(options);
         let disk = disk.handle();
-        Ok(Self { disk, database, blocks, segments, quick_repair_from_bytes, hold: None })
+        Ok(Self { disk, database, blocks, segments, sizes, quick_repair_from_bytes, hold: None })
     }
 
     fn fault(&self, error: &dyn fmt::Display) -> Damage {
@@ -266,7 +268,7 @@ impl Table {
             store: Arc::new(store),
             applied: Position::ZERO,
             space: RowSpace::default(),
-            sizes: Sizes { segment_bytes: options.record_segment_size_bytes },
+            sizes: Sizes::new(options),
             segments: None,
             cleaning: Cleaning::default(),
             tail_growth_bytes: 0,

@@ -52,20 +52,49 @@ use super::{
     TableView,
     changes::{RowChange, RowTable},
 };
-use crate::error::TableError;
+use crate::{error::TableError, options::Options};
 
 /// Key of the state row in [`RowTable::Segments`]. All other keys there are segment numbers.
 const STATE_KEY: &[u8] = b"state";
 const FORMAT_VERSION: u32 = 1;
 
-/// Size limits, all derived from the segment size so that tests can scale them together.
+/// Size limits. They are derived from two options, so that tests can scale them together.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
     /// The length at which a segment is full, so that no more blocks are appended to it.
     pub(super) segment_bytes: u64,
+    /// The size of every write to a segment but the last. No page is thus written twice.
+    write_bytes: usize,
 }
 
 impl Sizes {
+    pub(super) fn new(options: &Options) -> Self {
+        let segment_bytes = options.record_segment_size_bytes;
+        Self { segment_bytes, write_bytes: options.record_buffer_size_bytes.max(1) }
+    }
+
+    /// The interval at which written pages are passed to the device: 1 MiB by default.
+    fn portion_bytes(self) -> u64 {
+        16 * self.write_bytes as u64
+    }
+
+    /// The interval at which an append that bypasses the cache waits for the device.
+    fn uncached_backlog_bytes(self) -> u64 {
+        8 * self.portion_bytes()
+    }
+
+    /// The largest read of a scan: 256 KiB by default. A larger one would leave the CPU's cache
+    /// before it is verified.
+    fn scan_bytes_max(self) -> usize {
+        4 * self.write_bytes
+    }
+
+    /// The size from which a bulk read bypasses the cache: 2 KiB by default. A smaller value usually
+    /// shares its block with others.
+    fn direct_bytes_min(self) -> usize {
+        self.write_bytes.div_ceil(32)
+    }
+
     /// The maximum size of a block with more than one record.
     fn block_bytes(self) -> usize {
         usize::try_from(self.segment_bytes / 4).map_or(4096, |size| size.min(4096))

@@ -18,6 +18,7 @@ pub(super) const TEMP_OPTIONS: Options = Options {
     reserve_size_bytes: 0,
     segment_size_bytes: 0,
     record_segment_size_bytes: 0,
+    record_buffer_size_bytes: 64 * 1024,
     quota_size_bytes: 0,
     cache_size_bytes: 16 * 1024 * 1024,
     quick_repair_from_bytes: u64::MAX,

@@ -18,6 +18,7 @@ use crate::disk::{DiskExt, Loss, new_disk};
 pub(crate) const OPTIONS: Options = Options {
     segment_size_bytes: 4096,
     record_segment_size_bytes: 2048,
+    record_buffer_size_bytes: 64 * 1024,
     retained_size_bytes: 0,
     reserve_size_bytes: 0,
     quota_size_bytes: 0,

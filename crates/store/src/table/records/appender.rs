@@ -13,15 +13,6 @@ use super::{
     block::{Block, RECORD_COUNT_MAX},
 };
 
-/// The size of every write but the last. No page is thus written twice.
-const WRITE_BYTES: usize = 64 << 10;
-
-/// The interval at which written pages are passed to the device.
-const PORTION_BYTES: u64 = 1 << 20;
-
-/// The interval at which an append that bypasses the cache waits for the device.
-const UNCACHED_BACKLOG_BYTES: u64 = 8 << 20;
-
 /// Whether appended values stay in the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caching {
@@ -54,7 +45,7 @@ impl Appender {
         file: Arc<dyn DiskFile>,
         offset: u64,
     ) -> Self {
-        let buffer = Vec::with_capacity(WRITE_BYTES);
+        let buffer = Vec::with_capacity(sizes.write_bytes);
         let block = Block::new(number, offset);
         Self { sizes, caching, file, written_end: offset, buffer, written_back_end: offset, block }
     }
@@ -98,7 +89,7 @@ impl Appender {
     ) -> Result<(), DiskError> {
         self.block.push(key, value.len(), checksum);
         let mut rest = value;
-        while let Some(piece) = rest.split_off(..WRITE_BYTES - self.buffer.len()) {
+        while let Some(piece) = rest.split_off(..self.sizes.write_bytes - self.buffer.len()) {
             self.buffer.extend_from_slice(piece);
             self.write_buffer()?;
             self.write_back()?;
@@ -119,15 +110,18 @@ impl Appender {
     fn write_back(&mut self) -> Result<(), DiskError> {
         let dirty_bytes = self.written_end - self.written_back_end;
         let is_due = match self.caching {
-            Caching::Keep => dirty_bytes >= PORTION_BYTES,
+            Caching::Keep => dirty_bytes >= self.sizes.portion_bytes(),
             // A full segment is about to be synced anyway.
-            Caching::Evict => dirty_bytes >= UNCACHED_BACKLOG_BYTES && !self.is_segment_full(),
+            Caching::Evict => {
+                dirty_bytes >= self.sizes.uncached_backlog_bytes() && !self.is_segment_full()
+            }
         };
         if is_due {
             self.file.write_back()?;
             self.written_back_end = self.written_end;
         }
-        if self.caching == Caching::Evict && dirty_bytes.is_multiple_of(PORTION_BYTES) {
+        if self.caching == Caching::Evict && dirty_bytes.is_multiple_of(self.sizes.portion_bytes())
+        {
             self.file.evict();
         }
         Ok(())

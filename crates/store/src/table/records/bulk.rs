@@ -15,9 +15,6 @@ use super::{
 };
 use crate::table::TableView;
 
-/// A smaller value is read through the cache, because it usually shares its block with others.
-const DIRECT_SIZE_BYTES_MIN: usize = 2048;
-
 /// Linux may cut a longer hint to the device's read-ahead size, which is 128 KiB by default.
 const PREFETCH_SIZE_BYTES_MAX: usize = 128 << 10;
 
@@ -95,7 +92,7 @@ impl Locator<'_> {
         }
         // Keys often arrive in order, so trying the next block saves a search of the tree.
         let next = self.blocks.as_mut().and_then(Iterator::next).transpose()?;
-        if let Some(extent) = next.and_then(|(_, block)| large_extent(&block, key)) {
+        if let Some(extent) = next.and_then(|(_, block)| self.large_extent(&block, key)) {
             return Ok(Located::Extent(extent));
         }
         self.blocks = None;
@@ -104,7 +101,8 @@ impl Locator<'_> {
             return Ok(Located::Value(Some(value)));
         }
         let mut blocks = self.view.blocks(key)?;
-        let found = blocks.next().transpose()?.and_then(|(_, block)| large_extent(&block, key));
+        let found =
+            blocks.next().transpose()?.and_then(|(_, block)| self.large_extent(&block, key));
         let Some(extent) = found else { return self.view.read_record(key).map(Located::Value) };
         self.blocks = Some(Box::new(blocks));
         Ok(Located::Extent(extent))
@@ -114,11 +112,12 @@ impl Locator<'_> {
         let Loaded { block, data } = self.cached.as_deref()?;
         Some(Bytes::copy_from_slice(data.get(block.find(key)?.value)?))
     }
-}
 
-/// The place of a value in its segment, if `block` has the key and the value is large.
-fn large_extent(block: &Block, key: &[u8]) -> Option<Extent> {
-    let value = block.find(key).filter(|it| it.value.len() >= DIRECT_SIZE_BYTES_MIN)?.value;
-    let offset = block.offset + value.start as u64;
-    Some(Extent { segment: block.segment, offset, size: value.len() })
+    /// The place of a value in its segment, if `block` has the key and the value is large.
+    fn large_extent(&self, block: &Block, key: &[u8]) -> Option<Extent> {
+        let size_min = self.view.store().sizes.direct_bytes_min();
+        let value = block.find(key).filter(|it| it.value.len() >= size_min)?.value;
+        let offset = block.offset + value.start as u64;
+        Some(Extent { segment: block.segment, offset, size: value.len() })
+    }
 }

@@ -10,9 +10,6 @@ use kvraft_base::{Damage, DiskError};
 use super::block::{Block, Extent, GAP_BYTES_MAX};
 use crate::table::TableView;
 
-/// Larger reads would leave the CPU's cache before they are verified.
-const READ_SIZE_BYTES_MAX: usize = 256 << 10;
-
 /// A read covers at most this fraction of the bytes that the scan has passed, or else one block.
 const GROWTH_DIVISOR: usize = 8;
 
@@ -69,7 +66,8 @@ impl<'a> SequentialReader<'a> {
 
     /// Extends the block that holds `key` over the blocks that follow it in its file.
     fn extend(&self, whole: Extent, key: &[u8]) -> Result<Extent, Damage> {
-        let size_max = (self.passed_bytes / GROWTH_DIVISOR).min(READ_SIZE_BYTES_MAX);
+        let scan_bytes_max = self.view.store().sizes.scan_bytes_max();
+        let size_max = (self.passed_bytes / GROWTH_DIVISOR).min(scan_bytes_max);
         if size_max / 2 <= whole.size {
             return Ok(whole);
         }
