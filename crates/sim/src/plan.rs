@@ -19,7 +19,6 @@ mod effects;
 mod fault_text;
 mod kinds;
 mod members;
-mod policy;
 mod simpler;
 mod syntax;
 #[cfg(test)]
@@ -42,11 +41,10 @@ pub(crate) use directive::{Directive, DirectiveType, Milestone};
 pub(crate) use kinds::named_enum;
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
-pub(crate) use policy::Policy;
 pub(crate) use simpler::{DELAY_MIN, GRAINS, rounded};
 use syntax::with_expected;
 pub use text::PlanError;
-pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines};
+pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines, setting_error};
 
 /// The disk space that a simulated server keeps free, in runs with a reserve. It is a few times the
 /// increment by which the table file grows.
@@ -391,7 +389,6 @@ pub struct RunConfig {
 pub struct Plan {
     clients: Vec<ClientPlan>,
     faults: Vec<TimedFault>,
-    pub(crate) policies: Vec<Policy>,
     pub(crate) directives: Vec<Directive>,
 }
 
@@ -440,7 +437,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults, policies: Vec::new(), directives: Vec::new() }
+        Self { clients, faults, directives: Vec::new() }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
@@ -489,9 +486,9 @@ impl Plan {
         Self { clients, faults, ..self }
     }
 
-    /// Replaces the policies and the directives, and keeps everything else.
-    pub(crate) fn with_lines(self, policies: Vec<Policy>, directives: Vec<Directive>) -> Self {
-        Self { policies, directives, ..self }
+    /// Replaces the directives, and keeps everything else.
+    pub(crate) fn with_directives(self, directives: Vec<Directive>) -> Self {
+        Self { directives, ..self }
     }
 
     /// The directives of one type, in the order of their lines.
@@ -508,7 +505,7 @@ impl Plan {
         self.last::<T>().is_some()
     }
 
-    /// The number of lines besides policies, clients and timed faults, such as `api` requests and
+    /// The number of lines besides settings, clients and timed faults, such as `api` requests and
     /// faults that events trigger.
     #[must_use]
     pub fn other_line_count(&self) -> usize {

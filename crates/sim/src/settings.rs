@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use kvraft_replica::OpenOptions;
+
 use crate::time::{parse_time, seconds};
 
 /// A setting's value, written as one word.
@@ -33,6 +35,16 @@ impl Setting for usize {
 
     fn parse(word: &str) -> Option<Self> {
         word.parse().ok()
+    }
+}
+
+impl Setting for Option<usize> {
+    fn word(&self) -> String {
+        self.map_or_else(|| "none".to_owned(), |number| number.to_string())
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        if word == "none" { Some(None) } else { word.parse().ok().map(Some) }
     }
 }
 
@@ -70,9 +82,32 @@ pub(crate) fn is_delay(delay: &Duration) -> bool {
     *delay <= Duration::from_secs(60)
 }
 
+/// Whether a size is `None`, or within the range of its drawn values.
+pub(crate) fn is_within(size: Option<usize>, drawn: &[usize]) -> bool {
+    size.is_none_or(|size| drawn[0] <= size && size <= drawn[drawn.len() - 1])
+}
+
+/// Describes the values that [`is_within`] allows.
+pub(crate) fn size_hint(drawn: &[usize]) -> String {
+    format!("`none` or {} to {}", drawn[0], drawn[drawn.len() - 1])
+}
+
+/// A setting of the configuration `C` that overrides a server option, unless it is `None`.
+pub(crate) struct Size<C> {
+    pub(crate) name: &'static str,
+    /// The values that seeds draw, in ascending order.
+    pub(crate) drawn: &'static [usize],
+    pub(crate) get: fn(&C) -> Option<usize>,
+    pub(crate) set: fn(&mut C, Option<usize>),
+    pub(crate) apply: fn(&mut OpenOptions, usize),
+}
+
 /// Declares a configuration with one row for each setting: its name in plans, its field, type and
 /// default, a description of the allowed values, and their test. The braces hold the fields that
 /// are not settings. Every configuration also has the settings of its network.
+///
+/// The rows after `sizes;` each declare a [`Size`]: its name, its field, the drawn values, and the
+/// function that applies it.
 macro_rules! settings {
     (
         $(#[$doc:meta])*
@@ -82,11 +117,16 @@ macro_rules! settings {
             $(#[$field_doc:meta])*
             $name:literal: $field:ident: $type:ty = $default:expr, $hint:literal, $is_allowed:expr;
         )*
+        $(sizes; $(
+            $(#[$size_doc:meta])*
+            $size_name:literal: $size:ident in [$($drawn:expr),+] => $apply:expr;
+        )*)?
     ) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $config {
             $($(#[$field_doc])* pub $field: $type,)*
+            $($($(#[$size_doc])* pub $size: Option<usize>,)*)?
             /// The behaviour of the links.
             pub network: $crate::network::NetworkConfig,
             $($(#[$other_doc])* pub $other: $other_type,)*
@@ -98,15 +138,33 @@ macro_rules! settings {
             pub fn plain() -> Self {
                 Self {
                     $($field: $default,)*
+                    $($($size: None,)*)?
                     network: $crate::network::NetworkConfig::CALM,
                     $($other: $other_default,)*
                 }
             }
+
+            $(
+                /// The sizes, in the order in which they take effect.
+                pub(crate) const SIZES: &[$crate::settings::Size<Self>] = &[$(
+                    $crate::settings::Size {
+                        name: $size_name,
+                        drawn: &[$($drawn),+],
+                        get: |config| config.$size,
+                        set: |config, value| config.$size = value,
+                        apply: $apply,
+                    },
+                )*];
+            )?
         }
 
         $crate::settings::settings! {
             $config;
             $($name: ($field), $hint, $is_allowed;)*
+            $($(
+                $size_name: ($size), $crate::settings::size_hint(&[$($drawn),+]),
+                    |value| $crate::settings::is_within(*value, &[$($drawn),+]);
+            )*)?
             "network-delay": (network.delay_min), "a time such as 0.001s, up to 60s",
                 $crate::settings::is_delay;
             "network-delay-extra": (network.delay_extra_mean), "a time such as 0.001s, up to 60s",
@@ -118,7 +176,7 @@ macro_rules! settings {
             "network-fifo": (network.fifo), "yes or no", |_| true;
         }
     };
-    ($config:ident; $($name:literal: ($($field:ident).+), $hint:literal, $is_allowed:expr;)*) => {
+    ($config:ident; $($name:literal: ($($field:ident).+), $hint:expr, $is_allowed:expr;)*) => {
         impl $config {
             /// Name and value of every setting, in a fixed order.
             #[must_use]

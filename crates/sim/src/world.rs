@@ -187,7 +187,7 @@ impl World {
             network: Network::new(config.network),
             links: Links::default(),
             draws: Draws::new(&root),
-            processes: Processes::new(&root, plan.all().copied().collect()),
+            processes: Processes::new(&root),
             disk_prng: root.fork("disk costs"),
             conditions: Conditions::default(),
             slow_reads: None,

@@ -4,7 +4,6 @@
 //! code that draws it and carries it out is in `faults`, `workloads` or `checks`.
 
 mod arguments;
-mod size;
 mod syntax;
 mod trigger;
 
@@ -17,7 +16,6 @@ use self::syntax::directives;
 use super::Target;
 
 pub(crate) use arguments::{Backup, Condition, READ_PAUSE_MAX};
-pub(crate) use size::Size;
 pub(crate) use syntax::{DirectiveType, Validate};
 pub(crate) use trigger::{Chain, Milestone, Trigger};
 
@@ -144,8 +142,6 @@ directives! {
 
     /// Limits the memory for waiting requests.
     "request-memory" [" BYTES"] RequestMemory { size_bytes: u64 = bounded("size", 1 << 28), };
-
-    "size" [" NAME N"] Size;
 }
 
 /// The request of an `api` or `burst` line.

@@ -7,6 +7,15 @@ use super::{Directive, Fault};
 /// Lines that apply to the whole run.
 pub(crate) const HEADER_FORMS: &[&str] = &["seed N", "check NAME", "rule NAME", "set NAME VALUE"];
 
+/// Other ways to write the `set` lines of sizes and policies.
+pub(super) const SETTING_FORMS: &[&str] = &[
+    "size NAME N",
+    "policy announce|catch-up|pace-upkeep|check-members|fair-scheduling",
+    "policy replicate-reads|coord-chooses-leader",
+    "policy retain-time TIME",
+    "policy retain-revisions N",
+];
+
 pub(super) const FAULT_FORM: &str = "at TIME FAULT";
 
 pub(super) const CLIENT_FORM: &str =
@@ -53,15 +62,8 @@ impl super::Plan {
     #[must_use]
     pub fn forms() -> Vec<&'static str> {
         let lines = [FAULT_FORM, CLIENT_FORM, OPERATION_FORM];
-        [
-            HEADER_FORMS,
-            super::policy::FORMS,
-            &lines,
-            OPERATION_FORMS,
-            Fault::FORMS,
-            Directive::FORMS,
-        ]
-        .concat()
+        [HEADER_FORMS, SETTING_FORMS, &lines, OPERATION_FORMS, Fault::FORMS, Directive::FORMS]
+            .concat()
     }
 }
 

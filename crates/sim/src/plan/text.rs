@@ -20,12 +20,12 @@ use std::{
 use kvraft_base::{Instant, MemberId};
 
 use super::{
-    ClientPlan, Directive, Fault, Intent, Plan, Policy, TimedFault,
+    ClientPlan, Directive, Fault, Intent, Plan, TimedFault,
     client_text::{ClientLine, write_client},
     directive::Validate,
     syntax::{
-        CLIENT_FORM, FAULT_FORM, HEADER_FORMS, OPERATION_FORM, OPERATION_FORMS, matching,
-        with_expected,
+        CLIENT_FORM, FAULT_FORM, HEADER_FORMS, OPERATION_FORM, OPERATION_FORMS, SETTING_FORMS,
+        matching, with_expected,
     },
 };
 use crate::time::{parse_time, seconds};
@@ -71,6 +71,11 @@ pub(crate) fn header_error(reason: &str, words: &[&str]) -> String {
     with_expected(reason, "", &matching(HEADER_FORMS, words))
 }
 
+/// Appends the expected forms of a `size` or `policy` line to an error.
+pub(crate) fn setting_error(reason: &str, keyword: &str) -> String {
+    with_expected(reason, "", &matching(SETTING_FORMS, &[keyword]))
+}
+
 /// Appends the expected form of the fault in `words` to an error, or the names of all faults.
 fn fault_error(reason: &str, prefix: &str, words: &[&str]) -> String {
     let forms = matching(Fault::FORMS, words);
@@ -104,10 +109,9 @@ impl fmt::Display for TimedFault {
     }
 }
 
-/// One line for each policy, client, operation, directive and fault.
+/// One line for each client, operation, directive and fault.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.policies.iter().try_for_each(|policy| writeln!(f, "{policy}"))?;
         self.clients.iter().try_for_each(|client| write_client(f, client))?;
         self.directives.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
@@ -152,7 +156,7 @@ pub(crate) enum PlanLine<'a> {
     Operation(&'a Intent),
     /// A fault.
     Fault(&'a TimedFault),
-    /// A policy or a directive.
+    /// A directive.
     Other,
 }
 
@@ -162,18 +166,11 @@ pub(crate) struct PlanReader {
     directives: Vec<Directive>,
     clients: BTreeMap<u64, ClientPlan>,
     faults: Vec<TimedFault>,
-    policies: Vec<Policy>,
 }
 
 impl PlanReader {
     pub(crate) fn new(validate: Validate) -> Self {
-        Self {
-            validate,
-            directives: Vec::new(),
-            clients: BTreeMap::new(),
-            faults: Vec::new(),
-            policies: Vec::new(),
-        }
+        Self { validate, directives: Vec::new(), clients: BTreeMap::new(), faults: Vec::new() }
     }
 
     /// Parses one line, from which comments have been stripped.
@@ -183,10 +180,6 @@ impl PlanReader {
     pub(crate) fn read(&mut self, statement: &str) -> Result<PlanLine<'_>, String> {
         let mut words = Words(statement.split_whitespace());
         let first = words.next("line")?;
-        if first == "policy" {
-            self.policies.push(statement.parse()?);
-            return Ok(PlanLine::Other);
-        }
         if let Some(directive) = Directive::parse(statement, self.validate) {
             self.directives.push(directive?);
             return Ok(PlanLine::Other);
@@ -213,7 +206,7 @@ impl PlanReader {
 
     pub(crate) fn finish(self) -> Plan {
         Plan::new(self.clients.into_values().collect(), self.faults)
-            .with_lines(self.policies, self.directives)
+            .with_directives(self.directives)
     }
 }
 

@@ -7,10 +7,7 @@ use super::scenario::Scenario;
 use crate::{
     clock::RATE_PPM,
     faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
-    plan::{
-        Fault,
-        directive::{ExpectLowLatency, Size},
-    },
+    plan::{Fault, directive::ExpectLowLatency},
     time::seconds,
     types::{ClusterConfig, broadcast_time, election_timeout_min},
 };
@@ -48,11 +45,11 @@ impl Scenario {
                  an election timeout"
             ));
         }
-        let is_covered = |name| {
-            let last = self.plan.all::<Size>().rfind(|size| size.name() == name);
-            last.is_some_and(|size| size.value as u64 <= self.config.disk_reserve / 8)
+        let is_covered = |size_bytes: Option<usize>| {
+            size_bytes.is_some_and(|size_bytes| size_bytes as u64 <= self.config.disk_reserve / 8)
         };
-        let is_paced = is_covered("in-flight-bytes") || is_covered("uncommitted-bytes");
+        let is_paced =
+            is_covered(self.config.in_flight_bytes) || is_covered(self.config.uncommitted_bytes);
         if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
             beyond.push("the disk reserve does not cover the entries in flight".to_owned());
         }

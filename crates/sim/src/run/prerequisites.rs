@@ -6,7 +6,7 @@ use super::scenario::Scenario;
 use crate::{
     faults::{conditions_of, triggered_faults},
     plan::{
-        DirectiveType, Fault, Policy,
+        DirectiveType, Fault,
         directive::{Logins, RootPassword},
     },
 };
@@ -24,8 +24,8 @@ pub(super) fn notes(Scenario { config, plan, .. }: &Scenario) -> Vec<String> {
             note(keyword, "`set accounts yes`");
         }
     }
-    if !config.coordinator && plan.policies.contains(&Policy::CoordChoosesLeader) {
-        note(Policy::CoordChoosesLeader.name(), "`set coordinator yes`");
+    if !config.coordinator && config.coord_chooses_leader {
+        note("coord-chooses-leader", "`set coordinator yes`");
     }
     if config.diverges && config.scrub_interval.is_zero() {
         note("diverge", "a `scrub-interval`");

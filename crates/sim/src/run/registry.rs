@@ -1,15 +1,11 @@
 //! All registered workloads and faults.
 
 use crate::{
-    checks, faults,
-    plan::directive::Size,
-    types::Draft,
-    workloads,
+    checks, faults, workloads,
     world::{Draw, REQUEST_MEMORY, Registration, SLOW_READS},
 };
 
-const SIZES: Registration =
-    Registration { draw: Some(Draw::of::<Size>(Draft::draw_sizes)), ..Registration::EMPTY };
+const SIZES: Registration = Registration { draw: Some(Draw::SIZES), ..Registration::EMPTY };
 
 /// The registrations, in the order in which they are drawn and created. Workloads adapt to the
 /// lasting conditions, and sizes to the workloads' data.

@@ -18,14 +18,17 @@
 //! - a scenario round-trips through its text form;
 //! - every scenario that parses can be run.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
+use kvraft_replica::policy::Retention;
 
 use crate::{
-    plan::{Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
-    time::seconds,
+    plan::{
+        Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines, setting_error,
+    },
+    time::{parse_time, seconds},
     types::{ClusterConfig, Rule, Violation},
     workloads::{validate_client, validate_directive, validate_intent},
     world::CLUSTER,
@@ -172,7 +175,7 @@ impl Scenario {
         notes
     }
 
-    /// Parses a `seed`, `check`, `rule` or `set` line. Returns false for any other line.
+    /// Parses a `seed`, `check` or `rule` line, or a setting. Returns false for any other line.
     fn read_header(&mut self, statement: &str) -> Result<bool, String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
@@ -183,6 +186,12 @@ impl Scenario {
             ["check", word] => self.check = Some(Rule::parse_check(word)?),
             ["rule", word] => self.rule = Some(Rule::parse_narrow(word)?),
             ["set", name, word] => self.config.set(name, word)?,
+            ["size", ref rest @ ..] => {
+                read_size(&mut self.config, rest).map_err(|it| setting_error(&it, "size"))?;
+            }
+            ["policy", ref rest @ ..] => {
+                read_policy(&mut self.config, rest).map_err(|it| setting_error(&it, "policy"))?;
+            }
             ["seed" | "check" | "rule" | "set", ..] => {
                 return Err(header_error("wrong number of words", &words));
             }
@@ -190,4 +199,27 @@ impl Scenario {
         }
         Ok(true)
     }
+}
+
+/// Parses the arguments of `size NAME N`, which means `set NAME N`.
+fn read_size(config: &mut ClusterConfig, arguments: &[&str]) -> Result<(), String> {
+    let [name, word] = *arguments else { return Err("wrong number of words".to_owned()) };
+    let names: Vec<_> = ClusterConfig::SIZES.iter().map(|size| size.name).collect();
+    if !names.contains(&name) {
+        return Err(format!("no such size: {name}; there are {}", names.join(", ")));
+    }
+    config.set(name, word)
+}
+
+/// Parses the arguments of a `policy` line. `policy NAME` means `set NAME yes`.
+fn read_policy(config: &mut ClusterConfig, arguments: &[&str]) -> Result<(), String> {
+    let invalid = || "invalid policy".to_owned();
+    let retention = match *arguments {
+        [name] => return config.set(name, "yes").map_err(|_| invalid()),
+        ["retain-time", word] => Retention::Time(Duration::from_nanos(parse_time(word)?)),
+        ["retain-revisions", word] => Retention::Revisions(word.parse().map_err(|_| invalid())?),
+        _ => return Err(invalid()),
+    };
+    config.retention = Some(retention);
+    Ok(())
 }

@@ -14,12 +14,13 @@ use kvraft_replica::TransientState;
 use self::subjects::SUBJECTS;
 use crate::{
     plan::{
-        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, DirectiveType, FaultKinds, Policy,
+        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, DirectiveType, FaultKinds,
         directive::{self, Api, ApiRequest, Prolong},
     },
     run::draws,
     time::seconds,
     types::{Choices, ClientMix, ClusterConfig, Draft},
+    world::Draw,
 };
 
 /// A seed is a drill if `seed % SEED_PERIOD` is one of these.
@@ -46,7 +47,7 @@ const DRAWN_KEYWORDS: &[&str] = &[
     directive::Logins::KEYWORD,
     directive::RecordFlights::KEYWORD,
     directive::RootPassword::KEYWORD,
-    directive::Size::KEYWORD,
+    Draw::SIZES.keyword,
 ];
 
 /// The second faults of every subject.
@@ -73,12 +74,13 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
     let number = seed / SEED_PERIOD * SEED_REMAINDERS.len() as u64 + place;
     let subject = SUBJECTS[usize::try_from(number % SUBJECTS.len() as u64).ok()?];
     let mut prng = Prng::new(seed).fork("drill");
-    let draft = draw_base(seed, choices, servers, &mut prng);
+    let mut draft = draw_base(choices, servers, &mut prng);
+    draft.draw_policies(seed);
     let target = prng.between(1, SERVER_COUNT_MIN);
     let mut drill = Drill { draft, prng, target, subject_faults: &[] };
     drill.omit_gate_one_in(5);
     // The subjects write their keys in bulk.
-    drill.draft.add_line("size txn-ops 500");
+    drill.draft.config.txn_ops = Some(500);
     subject(&mut drill);
     drill.draw_second_faults();
     drill.draw_registered();
@@ -86,7 +88,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
 }
 
 /// Draws the shipped configuration, scaled down, with few clients and no faults.
-fn draw_base(seed: u64, choices: Choices, servers: u64, prng: &mut Prng) -> Draft {
+fn draw_base(choices: Choices, servers: u64, prng: &mut Prng) -> Draft {
     let lease = LeaseReads { drift_ppm_max: 1_000, margin: Duration::ZERO };
     let mut config = ClusterConfig {
         servers,
@@ -128,7 +130,6 @@ fn draw_base(seed: u64, choices: Choices, servers: u64, prng: &mut Prng) -> Draf
         kinds: FaultKinds::NONE,
         faults_from: Duration::ZERO,
         drift_ppm: DRIFT_PPM_MAX,
-        policies: Policy::draw(seed),
         directives: Vec::new(),
         data_bytes: 0,
         is_drill: true,
@@ -155,7 +156,7 @@ impl Drill {
     /// In most degraded modes, the permission gate keeps requests from the lanes.
     fn omit_gate_one_in(&mut self, count: u64) {
         if self.prng.chance(1, count) {
-            self.draft.policies.retain(|policy| *policy != Policy::CatchUp);
+            self.draft.config.has_permission_gate = false;
         }
     }
 

@@ -44,11 +44,6 @@ impl Shrink for Scenario {
         let mut all = self.with_fewer_servers();
         all.extend(self.with_fewer_clients());
         all.extend(self.with_plainer_settings());
-        for (at, policy) in self.plan.policies.iter().enumerate() {
-            let mut without = self.clone();
-            without.plan.policies.remove(at);
-            all.push((policy.to_string(), without));
-        }
         all.extend(self.with_fewer_keys());
         all.extend(self.with_rounder_times());
         all.extend(self.with_simpler_clients());
@@ -69,8 +64,7 @@ type Simpler = Vec<(String, Scenario)>;
 
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
-        let plan = Plan::new(clients, faults)
-            .with_lines(self.plan.policies.clone(), self.plan.directives.clone());
+        let plan = Plan::new(clients, faults).with_directives(self.plan.directives.clone());
         Self { plan, config: self.config.clone(), ..*self }
     }
 

@@ -75,17 +75,18 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Scenario> {
         heartbeat_interval: ELECTION_TIMEOUT / 5,
         checkpoint_interval: ELECTION_TIMEOUT * 5,
         faults_until: ELECTION_TIMEOUT * FIRST_PHASE_ELECTION_TIMEOUTS,
+        // Small Appends let a fault interrupt a follower that is catching up.
+        append_bytes: Some(200),
         trace_line_count: choices.trace_line_count,
         ..ClusterConfig::plain()
     };
     let clients = (1..=servers * 2).map(|id| draw_client(id, servers, choices.ops_max, prng));
     let clients = clients.collect();
-    // Small Appends let a fault interrupt a follower that is catching up.
-    let mut lines = Vec::from(["late-frames 1", "size append-bytes 200"].map(Directive::drawn));
+    let mut lines = vec![Directive::drawn("late-frames 1")];
     lines.extend(
         (1..=ELECTION_COUNT).map(|number| Directive::drawn(&draw_deposition(number, prng))),
     );
-    let plan = Plan::new(clients, draw_timed_faults(prng)).with_lines(Vec::new(), lines);
+    let plan = Plan::new(clients, draw_timed_faults(prng)).with_directives(lines);
     Some(Scenario { seed, check: None, rule: None, config, plan })
 }
 

@@ -18,8 +18,8 @@ use crate::{
     clock::RATE_PPM,
     network::NetworkConfig,
     plan::{
-        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, Plan, Policy,
-        RunConfig, TimedFault,
+        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, Plan, RunConfig,
+        TimedFault,
     },
     run::{Scenario, draws},
     types::{
@@ -73,7 +73,7 @@ impl Scenario {
         }
         let draft = drill::draw(seed, choices).unwrap_or_else(|| draw_draft(seed, choices));
         let plan = Plan::new(draw_clients(seed, &draft), draw_faults(seed, &draft));
-        let plan = plan.with_lines(draft.policies, draft.directives);
+        let plan = plan.with_directives(draft.directives);
         Self { seed, check: None, rule: None, config: draft.config, plan }
     }
 }
@@ -112,7 +112,6 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     };
     let clients = choices.clients.unwrap_or(clients);
     let ops_max = choices.ops_max.max(1);
-    let policies = Policy::draw(seed);
     let mut draft = Draft {
         choices,
         config,
@@ -122,11 +121,11 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         kinds,
         faults_from: Duration::ZERO,
         drift_ppm,
-        policies,
         directives: Vec::new(),
         data_bytes: 0,
         is_drill: false,
     };
+    draft.draw_policies(seed);
     if draft.config.quota == 0 && prng.chance(1, 6) {
         stress_storage(&mut draft, &mut prng);
     }
@@ -293,9 +292,8 @@ fn economize(config: &mut ClusterConfig, prng: &mut Prng) {
 /// keys to spare the oldest run.
 fn stress_storage(draft: &mut Draft, prng: &mut Prng) {
     draft.kinds = draft.choices.faults.admit(draft.kinds, K::Crash);
-    draft.policies.retain(|policy| !matches!(policy, Policy::Compact(_)));
-    draft.policies.push(Policy::Compact(Retention::Revisions(prng.one_of(&[1, 10, 50]))));
     let config = &mut draft.config;
+    config.retention = Some(Retention::Revisions(prng.one_of(&[1, 10, 50])));
     // A follower that misses a few entries needs a snapshot.
     config.retain_count = 0;
     config.window_size_bytes = 1 << 10;

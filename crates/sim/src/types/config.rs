@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_kv::{IndexOptions, ReadOptions, Versions};
+use kvraft_kv::{IndexOptions, ReadOptions, Versions, WatchOptions};
 use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT};
 use kvraft_replica::{IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, VersionHold};
 use kvraft_store::Options;
@@ -78,6 +78,21 @@ pub(crate) fn election_timeout_min(
     broadcast_time(network, free_disks, slowness) * 4
 }
 
+fn watch_options() -> WatchOptions {
+    WatchOptions {
+        // A stream buffers only a few responses, so that slow watchers fall behind.
+        stream_size_bytes_max: 500,
+        streams_size_bytes_max: 1_000,
+        large_size_bytes: 100,
+        large_buffers_size_bytes_max: 200,
+        stall_timeout: Duration::from_millis(300),
+        // The next batch of watch events is delayed by this much per response. The value is
+        // high, so that events are batched even after a single response.
+        batch_delay: Duration::from_millis(5),
+        ..Default::default()
+    }
+}
+
 impl ClusterConfig {
     /// The time after which a server times out a client request, as in production.
     pub(crate) fn request_time_max(&self) -> Duration {
@@ -95,6 +110,18 @@ impl ClusterConfig {
     /// require permission for all its keys.
     pub(crate) fn has_leased_keys(&self) -> bool {
         self.holders > 0 && !self.accounts
+    }
+
+    /// Whether the servers run any of the policies of [`kvraft_replica::policy`].
+    pub(crate) fn has_policies(&self) -> bool {
+        self.announces
+            || self.has_permission_gate
+            || self.paces_upkeep
+            || self.checks_members
+            || self.schedules_fairly
+            || self.replicates_reads
+            || self.coord_chooses_leader
+            || self.retention.is_some()
     }
 
     pub(crate) fn clock_drift_ppm_max(&self) -> u32 {
@@ -145,21 +172,10 @@ impl ClusterConfig {
             rewrite_from_bytes: self.rewrite_bytes,
             ..Options::default()
         };
-        OpenOptions {
+        let options = OpenOptions {
             raft,
             store,
-            watch: kvraft_kv::WatchOptions {
-                // A stream buffers only a few responses, so that slow watchers fall behind.
-                stream_size_bytes_max: 500,
-                streams_size_bytes_max: 1_000,
-                large_size_bytes: 100,
-                large_buffers_size_bytes_max: 200,
-                stall_timeout: Duration::from_millis(300),
-                // The next batch of watch events is delayed by this much per response. The value is
-                // high, so that events are batched even after a single response.
-                batch_delay: Duration::from_millis(5),
-                ..Default::default()
-            },
+            watch: watch_options(),
             node: NodeOptions {
                 retain_count: self.retain_count,
                 reserve_size_bytes: self.disk_reserve,
@@ -198,6 +214,16 @@ impl ClusterConfig {
             cluster,
             incarnation,
             seed,
+        };
+        self.with_sizes(options)
+    }
+
+    fn with_sizes(&self, mut options: OpenOptions) -> OpenOptions {
+        for size in Self::SIZES {
+            if let Some(value) = (size.get)(self) {
+                (size.apply)(&mut options, value);
+            }
         }
+        options
     }
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use kvraft_base::Prng;
 use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
+use kvraft_replica::policy::Retention;
 
 use super::{Choices, ClusterConfig};
-use crate::plan::{Directive, DirectiveType, FaultKind, FaultKinds, Policy, directive::Size};
+use crate::plan::{Directive, DirectiveType, FaultKind, FaultKinds};
 
 /// A run's settings, and the parameters for generating its clients and faults.
 #[derive(Clone, Debug)]
@@ -24,8 +25,6 @@ pub(crate) struct Draft {
     pub(crate) faults_from: Duration,
     /// The slowest and fastest clock rates.
     pub(crate) drift_ppm: (u64, u64),
-    /// The enabled server policies.
-    pub(crate) policies: Vec<Policy>,
     pub(crate) directives: Vec<Directive>,
     /// The approximate amount of data, or 0 if it is only a few kilobytes.
     pub(crate) data_bytes: usize,
@@ -89,35 +88,55 @@ impl Draft {
     /// much data keep large sizes, and are thus quick.
     pub(crate) fn draw_sizes(&mut self, prng: &mut Prng) {
         let eighths = prng.one_of(&[1, 1, 2, 5]);
-        for choices in Size::choices() {
-            let largest = *choices.last().expect("each size has values");
-            if self.all::<Size>().any(|size| size.name() == largest.name()) {
+        let config = &mut self.config;
+        for size in ClusterConfig::SIZES {
+            let largest = *size.drawn.last().expect("each size has values");
+            if (size.get)(config).is_some() {
                 continue;
             }
             if self.data_bytes == 0 && prng.chance(eighths, 8) {
-                self.add(*prng.pick(&choices).expect("each size has values"));
-            } else if self.data_bytes > 0 && largest.value >= 64 << 10 {
-                self.add(largest);
+                (size.set)(config, prng.pick(size.drawn).copied());
+            } else if self.data_bytes > 0 && largest >= 64 << 10 {
+                (size.set)(config, Some(largest));
             }
         }
         // With a slow disk or a long link, two entries per round trip are fewer than the clients
         // retry, so the backlog would grow forever.
-        let is_size = |directive: &Directive, name, value| {
-            Size::select(directive).is_some_and(|size| size.name() == name && size.value == value)
-        };
-        if self.config.election_timeout > Duration::from_millis(400)
-            && self.directives.iter().any(|directive| is_size(directive, "appends-in-flight", 1))
+        if config.election_timeout > Duration::from_millis(400)
+            && config.appends_in_flight == Some(1)
         {
-            self.directives.retain(|directive| !is_size(directive, "append-bytes", 200));
+            config.append_bytes.take_if(|size_bytes| *size_bytes == 200);
         }
+    }
+
+    /// Enables all shipped policies in seven of eight runs, and a random half in the others. Servers
+    /// have auto-compaction and the options off by default, so fewer runs have those.
+    pub(crate) fn draw_policies(&mut self, seed: u64) {
+        let mut prng = Prng::new(seed).fork("policies");
+        let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000, 3_000, 3_000])));
+        let revisions = Retention::Revisions(prng.one_of(&[1, 10, 100]));
+        let retention = prng.one_of(&[time, revisions]);
+        let is_shipped = prng.chance(7, 8);
+        let config = &mut self.config;
+        for is_enabled in [
+            &mut config.announces,
+            &mut config.has_permission_gate,
+            &mut config.paces_upkeep,
+            &mut config.checks_members,
+            &mut config.schedules_fairly,
+        ] {
+            *is_enabled = is_shipped || prng.chance(1, 2);
+        }
+        config.retention = prng.chance(1, 3).then_some(retention);
+        config.replicates_reads = prng.chance(1, 8);
+        config.coord_chooses_leader = prng.chance(1, 8);
     }
 
     /// Scales the entries in flight to a reserve of 1 MiB, an eighth of which must cover them.
     pub(crate) fn limit_entries_in_flight(&mut self) {
-        let sizes = ["appends-in-flight 1", "append-bytes 4096", "in-flight-bytes 131072"];
-        for size in sizes {
-            self.add_line(&format!("size {size}"));
-        }
+        self.config.appends_in_flight = Some(1);
+        self.config.append_bytes = Some(4 << 10);
+        self.config.in_flight_bytes = Some(128 << 10);
     }
 
     /// Raises the election timeout to `least`. The fault phase grows with it, unless the user has

@@ -1,12 +1,16 @@
 //! The settings of a run, such as `set network-loss 20000`. Each is declared by one row.
 //!
+//! The last rows are *sizes*: server options that are constant in production. A small size makes a
+//! few requests cross the boundaries that otherwise take thousands. Its row lists the values that
+//! seeds draw, which also bound the values that a plan may set.
+//!
 //! Invariant: a configuration is [`ClusterConfig::plain`] plus the settings in its lines. Omitted
 //! settings keep their defaults, so a plan stays valid when new settings are added.
 
 use std::time::Duration;
 
 use kvraft_raft::LeaseReads;
-use kvraft_replica::SNAPSHOT_CHUNK_BYTES;
+use kvraft_replica::{MemoryBudget, SNAPSHOT_CHUNK_BYTES, policy::Retention};
 use kvraft_store::Options;
 
 use super::{OVERLAY_SIZE_BYTES_MAX, UNAPPLIED_COUNT_MAX, WAITING_COUNT_MAX};
@@ -40,6 +44,25 @@ impl Setting for Vec<u8> {
             return Some(Self::new());
         }
         word.split(',').map(|number| number.parse().ok()).collect()
+    }
+}
+
+/// A number of revisions, a time, or `none`.
+impl Setting for Option<Retention> {
+    fn word(&self) -> String {
+        match self {
+            Some(Retention::Revisions(count)) => count.to_string(),
+            Some(Retention::Time(time)) => time.word(),
+            None => "none".to_owned(),
+        }
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        if word == "none" {
+            return Some(None);
+        }
+        let revisions = word.parse().ok().map(Retention::Revisions);
+        revisions.or_else(|| Duration::parse(word).map(Retention::Time)).map(Some)
     }
 }
 
@@ -172,4 +195,129 @@ settings! {
     "catch-up-bytes": catch_up_size_bytes: usize = 4 << 20, "1 to 2^30", is_size;
     /// Size of a snapshot's chunks, in bytes.
     "chunk-bytes": chunk_size_bytes: usize = SNAPSHOT_CHUNK_BYTES, "1 to 2^30", is_size;
+    /// Whether servers publish their names and addresses.
+    "announce": announces: bool = false, "yes or no", |_| true;
+    /// Whether servers delay clients while their permissions are unknown.
+    "catch-up": has_permission_gate: bool = false, "yes or no", |_| true;
+    /// Whether servers slow their upkeep under load.
+    "pace-upkeep": paces_upkeep: bool = false, "yes or no", |_| true;
+    /// Whether servers apply etcd's checks to membership changes.
+    "check-members": checks_members: bool = false, "yes or no", |_| true;
+    /// Whether servers queue the requests of heavy clients, even without greedy clients.
+    "fair-scheduling": schedules_fairly: bool = false, "yes or no", |_| true;
+    /// Whether gets go through the log.
+    "replicate-reads": replicates_reads: bool = false, "yes or no", |_| true;
+    /// Whether servers leave the choice of a leader to the coordinator, if there is one.
+    "coord-chooses-leader": coord_chooses_leader: bool = false, "yes or no", |_| true;
+    /// The history that auto-compaction retains.
+    "retain": retention: Option<Retention> = None,
+        "`none`, a number of revisions, or a time such as 3.000s", |_| true;
+
+    sizes;
+
+    /// The work of the state machine in one step.
+    "slice-bytes": slice_bytes in [256, 2 << 10, 1 << 20] =>
+        |it, size| it.machine.slice_size_bytes = size;
+    /// The entries that the state machine applies in one step.
+    "applied-entries": applied_entries in [1, 3, 1_000] =>
+        |it, size| it.machine.apply_count_max = size;
+    /// The payload of one Append.
+    "append-bytes": append_bytes in [200, 4 << 10] =>
+        |it, size| it.raft.append_size_bytes_max = size;
+    /// The unacknowledged Appends for one follower.
+    "appends-in-flight": appends_in_flight in [1, 4] =>
+        |it, size| it.raft.inflight_count_max = size;
+    /// The committed entries that Raft hands out at once.
+    "apply-bytes": apply_bytes in [200, 4 << 10] => |it, size| it.raft.apply_bytes_max = size;
+    /// The operations of one transaction.
+    "txn-ops": txn_ops in [3, 64, 500] => |it, size| it.node.request_limits.txn_ops_max = size;
+    /// The responses that one watch stream buffers.
+    "watch-stream-bytes": watch_stream_bytes in [4 << 10, 1 << 20] => |it, size| {
+        it.watch.stream_size_bytes_max = size;
+        it.watch.streams_size_bytes_max = 2 * size;
+    };
+    /// The size from which a watch response counts as large.
+    "watch-large-bytes": watch_large_bytes in [2 << 10, 64 << 10] => |it, size| {
+        it.watch.large_size_bytes = size;
+        it.watch.large_buffers_size_bytes_max = 2 * size;
+    };
+    /// A fragment of a watch response.
+    "watch-fragment-bytes": watch_fragment_bytes in [60, 300] =>
+        |it, size| it.watch.fragment_size_bytes = size;
+    /// The interval of progress notifications.
+    "watch-progress-ms": watch_progress_ms in [100, 1_000] =>
+        |it, size| it.watch.progress_interval = Duration::from_millis(size as u64);
+    /// A block of the key index on disk.
+    "index-block-bytes": index_block_bytes in [512, 4_072] =>
+        |it, size| it.machine.index.block_size_bytes = size;
+    /// The records that the key index covers in memory before a flush.
+    "index-record-bytes": index_record_bytes in [16 << 10, 256 << 20] =>
+        |it, size| it.machine.index.memtable_size_bytes_max = size as u64;
+    /// The children of a node of the key index.
+    "index-children": index_children in [3, 4] =>
+        |it, size| it.machine.index.child_count_max = size;
+    /// The keys in a chunk of the log of key counts.
+    "count-chunk-keys": count_chunk_keys in [2, 8] =>
+        |it, size| it.machine.index.count_chunk_length = size;
+    /// The log of key counts.
+    "count-log-bytes": count_log_bytes in [256, 4 << 10] =>
+        |it, size| it.machine.index.count_log_size_bytes_max = size;
+    /// The pairs that a response carries without deferring them.
+    "inline-bytes": inline_bytes in [0, 100, 1_000] =>
+        |it, size| it.machine.reads.inline_size_bytes_max = size;
+    /// A page of a range.
+    "page-bytes": page_bytes in [1, 500, 4 << 10] =>
+        |it, size| it.machine.reads.page_size_bytes = size;
+    /// The keys that a deferred response copies.
+    "copied-key-bytes": copied_key_bytes in [0, 200] =>
+        |it, size| it.machine.reads.heads_size_bytes_max = size;
+    /// The pairs that a read gathers.
+    "gathered-bytes": gathered_bytes in [0, 500] =>
+        |it, size| it.machine.reads.gathered_size_bytes_max = size;
+    /// A page of users, roles and leases.
+    "metadata-bytes": metadata_bytes in [200, 1_000] =>
+        |it, size| it.machine.reads.metadata_size_bytes_max = size;
+    /// The data that one step of scrubbing or hashing reads.
+    "scrub-bytes": scrub_bytes in [8 << 10, 256 << 10] =>
+        |it, size| it.integrity.slice_size_bytes = size;
+    /// The cache of records.
+    "cache-bytes": cache_bytes in [256 << 10, 64 << 20] =>
+        |it, size| it.store.cache_size_bytes = size;
+    /// The journal entries that are retained for lagging followers.
+    "retained-bytes": retained_bytes in [2 << 10, 16 << 10, 64 << 20] =>
+        |it, size| it.store.retained_size_bytes = size as u64;
+    /// The unacknowledged entries for one follower.
+    "in-flight-bytes": in_flight_bytes in [1 << 10, 8 << 20] =>
+        |it, size| it.raft.inflight_bytes_max = size;
+    /// The uncommitted entries of a leader.
+    "uncommitted-bytes": uncommitted_bytes in [1 << 10, 32 << 20] =>
+        |it, size| it.raft.uncommitted_bytes_max = size;
+    /// The jitter of an election after a known failure of the leader.
+    "fail-over-ms": fail_over_ms in [1, 100] => |it, size| {
+        it.raft.fail_over_jitter_max =
+            it.raft.election_timeout.min(Duration::from_millis(size as u64));
+    };
+    /// The bytes per second of an outgoing snapshot.
+    "snapshot-rate": snapshot_rate in [256 << 10, 64 << 20] =>
+        |it, size| it.node.snapshot_rate = size as u64;
+    /// The limit on a request.
+    "request-bytes": request_bytes in [2 << 20] =>
+        |it, size| it.node.request_limits.size_bytes_max = size;
+    /// With 1, the only initial member waits for peers before it founds a cluster.
+    "lone-founder-waits": lone_founder_waits in [0, 1] => |it, size| {
+        it.node.founding_delay =
+            if size > 0 { it.raft.election_timeout * 2 } else { Duration::ZERO }
+    };
+    /// The time after which a watch stream counts as stalled.
+    "watch-stall-ms": watch_stall_ms in [150, 1_000] =>
+        |it, size| it.watch.stall_timeout = Duration::from_millis(size as u64);
+    /// The delay of the next batch of watch events, per response.
+    "watch-batch-us": watch_batch_us in [0, 1_000] =>
+        |it, size| it.watch.batch_delay = Duration::from_micros(size as u64);
+    /// The memory limit. It also caps the sizes above.
+    "memory-mib": memory_mib in [64, 128, 1_024] =>
+        |it, size| it.limit_memory(MemoryBudget::new((size as u64) << 20));
+    /// The size from which the events of one revision are deferred.
+    "watch-revision-bytes": watch_revision_bytes in [0, 500] =>
+        |it, size| it.watch.revision_size_bytes_max = size;
 }

@@ -38,7 +38,7 @@ use crate::{
     checks::round_time,
     model::{Model, is_within},
     network::Endpoint,
-    plan::{ClientPlan, Fault, Policy},
+    plan::{ClientPlan, Fault},
     types::{ClusterConfig, Counter},
     wording::plain,
     world::{Actor, Caller, NOTICE_MAX, Registration, Sender, Signal, Stage, TICK, World},
@@ -479,7 +479,7 @@ fn request_of(
         let (query, linearizable) = operations::query(operation);
         if let Query::Range(range) = &query
             && linearizable
-            && world.has_policy(Policy::ReplicateReads)
+            && world.config.replicates_reads
             && let Some(request) = replicated_read(range)
         {
             world.counts.add(Counter::ReadReplicated, 1);

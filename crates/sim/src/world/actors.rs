@@ -69,7 +69,7 @@ impl Registration {
     pub(crate) const EMPTY: Self = Self { create: |_| None, draw: None };
 }
 
-/// The code that draws one type of directive.
+/// The code that draws one type of directive, or the sizes.
 pub(crate) struct Draw {
     pub(crate) keyword: &'static str,
     /// The name of its random stream. With its own stream, it does not change other draws.
@@ -82,6 +82,10 @@ impl Draw {
     pub(crate) const fn of<T: DirectiveType>(add: fn(&mut Draft, &mut Prng)) -> Self {
         Self { keyword: T::KEYWORD, stream: T::FORMS[0], add }
     }
+
+    /// Draws the sizes that a run has not set yet.
+    pub(crate) const SIZES: Self =
+        Self { keyword: "size", stream: "size NAME N", add: Draft::draw_sizes };
 
     pub(crate) fn run(&self, draft: &mut Draft, root: &Prng) {
         (self.add)(draft, &mut root.fork(self.stream));

@@ -142,7 +142,7 @@ proptest! {
 
     /// No setting value makes the parser panic, and every accepted scenario can be run.
     #[test]
-    fn any_setting_is_valid_or_rejected(which in 0..64_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
+    fn any_setting_is_valid_or_rejected(which in 0..128_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
         let names = ClusterConfig::plain().settings();
         let text = format!("set {} {word}", names[which % names.len()].0);
         if let Ok(scenario) = text.parse::<Scenario>() {
@@ -180,8 +180,25 @@ root-password
 api 1.000s root put k v
 burst 1 0.010s u1 get k
 on vote 2 0.000s crash it then 1.000s restart it on start 1 0.500s kill other
-size memory-mib 64
-size cache-bytes 262144
 ";
     assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
+}
+
+#[test]
+fn size_and_policy_lines_are_settings() {
+    for (lines, setting) in [
+        ("size cache-bytes 262144", "cache-bytes 262144"),
+        ("policy catch-up", "catch-up yes"),
+        ("policy retain-revisions 10\npolicy retain-time 3s", "retain 3.000s"),
+        ("policy retain-time 3s\npolicy retain-revisions 10", "retain 10"),
+    ] {
+        let scenario: Scenario = lines.parse().unwrap();
+        let text = format!("seed 0\nset {setting}\n");
+        assert_eq!(scenario.to_string(), text);
+        assert_eq!(text.parse(), Ok(scenario));
+    }
+    for line in ["size servers 3", "size txn-ops 2", "set txn-ops 501", "policy servers", "policy"]
+    {
+        assert!(line.parse::<Scenario>().is_err(), "{line}");
+    }
 }

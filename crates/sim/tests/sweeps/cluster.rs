@@ -1,5 +1,6 @@
 //! Seeds of the simulated cluster that every test run executes.
 
+use kvraft_replica::policy::Retention;
 use kvraft_sim::{Choices, Scenario, run, run_scenario};
 
 /// Clusters of one to seven servers pass all checks under random faults.
@@ -26,6 +27,15 @@ fn one_seed_gives_one_run() {
     assert_eq!(alone, beside);
     assert!(alone.windows(2).all(|pair| pair[0] != pair[1]), "seeds differ");
 }
+
+fn is_enabled(scenario: &Scenario, policy: &str) -> bool {
+    match (policy, scenario.config.retention) {
+        ("retain-time", retention) => matches!(retention, Some(Retention::Time(_))),
+        ("retain-revisions", retention) => matches!(retention, Some(Retention::Revisions(_))),
+        _ => scenario.to_string().contains(&format!("set {policy} yes")),
+    }
+}
+
 /// Each server policy, such as `retain-time`, triggers in at least one randomly generated run, and
 /// that run passes all checks.
 #[test]
@@ -35,7 +45,7 @@ fn sweeps_exercise_every_policy() {
     {
         let choices = Choices { trace_line_count: usize::MAX, ..Choices::default() };
         let scenarios = (0..400).map(|seed| Scenario::draw(seed, choices));
-        let mut enabled = scenarios.filter(|it| it.to_string().contains(&format!("policy {name}")));
+        let mut enabled = scenarios.filter(|it| is_enabled(it, name));
         let decides = |scenario| {
             let report = run_scenario(scenario, &|| true);
             assert_eq!(report.violation, None, "seed {}", report.scenario.seed);

@@ -158,5 +158,5 @@ fn seeds_vary_every_setting() {
         constant.retain(|path: &String| !CONSTANT_FIELDS.contains(&path.as_str()));
         constant.is_empty()
     });
-    assert!(is_complete, "no seed changes {constant:?}: add them to `SIZES`");
+    assert!(is_complete, "no seed changes {constant:?}: add sizes for them to `types/settings.rs`");
 }

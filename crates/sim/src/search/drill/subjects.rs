@@ -42,8 +42,7 @@ fn deletions(drill: &mut Drill) {
     let config = &mut drill.draft.config;
     config.index_run_changes = drill.prng.one_of(&[16, 48]);
     config.scrub_interval = ms(drill.prng.one_of(&[300, 1_000]));
-    let slice_bytes = drill.prng.one_of(&[256, 1_024]);
-    drill.draft.add_line(&format!("size slice-bytes {slice_bytes}"));
+    config.slice_bytes = Some(drill.prng.one_of(&[256, 1_024]));
     for at in drill.schedule_rounds(6, ms(1_200)) {
         let range = drill.prng.one_of(&["/a/../a0", "/..0", "/a/0000../a/0070", "/a/0001.."]);
         drill.request(at, "fill /a/ 0 80 v");
@@ -62,9 +61,9 @@ fn watches(drill: &mut Drill) {
     config.index_run_changes = drill.prng.one_of(&[0, 16, 48]);
     config.checkpoint_interval = ms(300);
     config.record_segment_size_bytes = 8 << 10;
-    for line in ["size slice-bytes 1024", "size inline-bytes 100", "size watch-stall-ms 1000"] {
-        drill.draft.add_line(line);
-    }
+    config.slice_bytes = Some(1_024);
+    config.inline_bytes = Some(100);
+    config.watch_stall_ms = Some(1_000);
     for at in drill.schedule_rounds(6, ms(1_000)) {
         let delete =
             drill.prng.one_of(&["delete /a/../a0", "delete /a/../a0 prev-kv", "fill /a/ 0 30 w"]);
@@ -88,13 +87,12 @@ fn memory(drill: &mut Drill) {
     config.index_run_changes = drill.prng.one_of(&[16, 48]);
     config.checkpoint_size_bytes = 8 << 10;
     config.overlay_size_bytes_max = 8 << 10;
-    let limit = drill.prng.one_of(&[
-        "request-memory 7000",
-        "request-memory 40000",
-        "memory-pressure 20000",
-        "size inline-bytes 0",
-    ]);
-    drill.draft.add_line(limit);
+    match drill.prng.below(4) {
+        0 => drill.draft.add_line("request-memory 7000"),
+        1 => drill.draft.add_line("request-memory 40000"),
+        2 => drill.draft.add_line("memory-pressure 20000"),
+        _ => config.inline_bytes = Some(0),
+    }
     for at in drill.schedule_rounds(3, ms(2_000)) {
         let requests = ["fill /a/ 0 40 v", "fill /b/ 0 40 v", "delete /a/../a0", "delete /b/../b0"];
         for (step, request) in (0..8).zip(requests.iter().cycle()) {

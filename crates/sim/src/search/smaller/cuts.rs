@@ -115,13 +115,6 @@ pub(in crate::search) fn settings(scenario: &Scenario, size: usize) -> Vec<Scena
     names.rchunks(size).map(|names| scenario.with_defaults(names)).collect()
 }
 
-/// Removes all policies.
-pub(in crate::search) fn policies(scenario: &Scenario) -> Vec<Scenario> {
-    let mut smaller = scenario.clone();
-    smaller.plan.policies.clear();
-    vec![smaller]
-}
-
 /// Lets an `on` line fire at an earlier event. `on commit 40` otherwise needs 40 writes.
 pub(in crate::search) fn earlier_triggers(scenario: &Scenario) -> Vec<Scenario> {
     let variants = scenario.with_each_line(super::lines::earlier);

@@ -33,7 +33,6 @@ pub(in crate::search) enum Family {
     TriggeredFault,
     /// A line that enables a workload, a fault or a check for the whole run.
     Feature,
-    Size,
 }
 
 pub(super) struct Item {
@@ -65,7 +64,6 @@ impl Item {
             Directive::Api(line) => return Self::of_request(&line.request, Some(line.at)),
             Directive::Burst(line) => return Self::of_request(&line.request, None),
             Directive::Chain(_) => Family::TriggeredFault,
-            Directive::Size(_) => Family::Size,
             _ => Family::Feature,
         };
         Self { family, kind: first_word(&directive.to_string()), is_read: false, at: None }

@@ -158,7 +158,7 @@ impl Search<'_> {
 
     /// The number of requests and faults.
     fn size(&self) -> usize {
-        self.smallest.scenario.item_count() - self.count(Family::Size)
+        self.smallest.scenario.item_count()
     }
 
     fn count(&self, family: Family) -> usize {
@@ -191,9 +191,7 @@ impl Search<'_> {
 
     fn reset_settings(&mut self) -> Option<()> {
         self.apply(cuts::first_phase)?;
-        self.apply(|it| cuts::policies(&it.scenario))?;
-        for size in [usize::MAX, 8, 3] {
-            self.apply(|it| cuts::chunks(&it.scenario, Family::Size, size))?;
+        for size in [usize::MAX, 24, 8, 3] {
             self.apply(|it| cuts::settings(&it.scenario, size))?;
         }
         Some(())

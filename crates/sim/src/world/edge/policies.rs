@@ -17,7 +17,6 @@ use kvraft_replica::{
 
 use super::requests::{Caller, as_server};
 use crate::{
-    plan::Policy,
     wording::plain,
     world::{
         Stage, TICK, World, cluster::members::has_same_roles, host::server::Lanes,
@@ -25,11 +24,19 @@ use crate::{
     },
 };
 
+/// A policy that sends requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Policy {
+    Announce,
+    CatchUp,
+    Compact,
+}
+
 /// The policies' state in one process.
 #[derive(Debug)]
 pub(crate) struct Policies {
     announcer: Announcer,
-    /// `None` unless the plan has the policy `catch-up`.
+    /// `None` without the setting `catch-up`.
     gate: Option<PermissionGate>,
     /// The round and the simulated time in which the gate's last read began.
     read: Option<(GateRound, Instant)>,
@@ -62,46 +69,44 @@ pub(crate) fn own_info(id: MemberId, incarnation: u64) -> MemberInfo {
 }
 
 impl World {
-    pub(crate) fn has_policy(&self, policy: Policy) -> bool {
-        self.plan.policies.contains(&policy)
-    }
-
     /// Whether the servers leave the choice of a leader to the coordinator.
     pub(crate) fn defers_to_coordinator(&self) -> bool {
-        self.config.coordinator && self.has_policy(Policy::CoordChoosesLeader)
+        self.config.coordinator && self.config.coord_chooses_leader
     }
 
     /// Whether a configuration change may result from a member announcing its name and addresses.
     pub(crate) fn is_announcement(&self, before: &Members, next: &Members) -> bool {
-        self.has_policy(Policy::Announce) && has_same_roles(before, next)
+        self.config.announces && has_same_roles(before, next)
     }
 
     pub(crate) fn local_time(&self, id: MemberId) -> Instant {
         self.servers[&id].clock.monotonic(self.now)
     }
 
-    fn record_decision(&mut self, id: MemberId, policy: Policy, detail: impl FnOnce() -> String) {
-        self.trace_server(id, policy.name(), id.0, detail);
+    fn record_decision(
+        &mut self,
+        id: MemberId,
+        policy: &'static str,
+        detail: impl FnOnce() -> String,
+    ) {
+        self.trace_server(id, policy, id.0, detail);
     }
 
     pub(in crate::world) fn start_policies(&mut self, id: MemberId) {
         let now = self.local_time(id);
-        let is_gated = self.has_policy(Policy::CatchUp);
+        let is_gated = self.config.has_permission_gate;
         let gate =
             PermissionGate::new(self.config.election_timeout, self.config.request_time_max());
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let revision = lanes.machine.kv().revision();
         lanes.policies.compactor =
-            self.plan.policies.iter().rev().find_map(|policy| match *policy {
-                Policy::Compact(it) => Some((it, Compactor::new(it, TICK * 2, now, revision))),
-                _ => None,
-            });
+            self.config.retention.map(|it| (it, Compactor::new(it, TICK * 2, now, revision)));
         lanes.policies.gate = is_gated.then_some(gate);
     }
 
     /// Runs the background tasks of all running servers.
     pub(in crate::world) fn step_policies(&mut self) {
-        if self.plan.policies.is_empty() {
+        if !self.config.has_policies() {
             return;
         }
         for id in self.server_ids() {
@@ -215,7 +220,7 @@ impl World {
                         _ => None,
                     };
                     policies.announcer.on_outcome(now, committed);
-                    world.record_decision(id, policy, || plain(&outcome));
+                    world.record_decision(id, "announce", || plain(&outcome));
                 }
                 _ => {}
             }
@@ -231,7 +236,7 @@ impl World {
     }
 
     fn announcement(&self, id: MemberId) -> Option<(Change, Instant)> {
-        if !self.has_policy(Policy::Announce) {
+        if !self.config.announces {
             return None;
         }
         let server = &self.servers[&id];
@@ -250,14 +255,17 @@ impl World {
             return;
         };
         self.publish(&Notice::AutoCompaction(id, retention, revision));
-        let policy = Policy::Compact(retention);
-        if let Some(ticket) = self.policy_ticket(id, policy) {
+        if let Some(ticket) = self.policy_ticket(id, Policy::Compact) {
             self.propose(
                 id,
                 ticket,
                 Request::Compact(CompactRequest { revision, physical: false }),
             );
-            self.record_decision(id, policy, || format!("compacts to {}", revision.0));
+            let name = match retention {
+                Retention::Time(_) => "retain-time",
+                Retention::Revisions(_) => "retain-revisions",
+            };
+            self.record_decision(id, name, || format!("compacts to {}", revision.0));
         }
     }
 
@@ -275,7 +283,7 @@ impl World {
         let Some(gate) = gate else { return Admission::Serve };
         let admission = gate.admit_for(need, self.local_time(id));
         if admission != Admission::Serve {
-            self.record_decision(id, Policy::CatchUp, || plain(&admission));
+            self.record_decision(id, "catch-up", || plain(&admission));
         } else if need == Need::CurrentState
             && self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader())
         {
@@ -288,7 +296,7 @@ impl World {
     /// `step` that lasted `took`.
     pub(in crate::world) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
         let now = self.local_time(id);
-        if !self.has_policy(Policy::PaceUpkeep) {
+        if !self.config.paces_upkeep {
             return Duration::ZERO;
         }
         let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else {
@@ -298,7 +306,7 @@ impl World {
         let needs_room = !replica.node.members_refusing_growth().is_empty();
         let rest = policies.pace.next_slice(&mut replica.table, now, took, counts, needs_room);
         if let Some(rest) = rest {
-            self.record_decision(id, Policy::PaceUpkeep, || format!("rests for {}", plain(&rest)));
+            self.record_decision(id, "pace-upkeep", || format!("rests for {}", plain(&rest)));
         }
         rest.unwrap_or_default()
     }
@@ -307,7 +315,7 @@ impl World {
     /// changes that etcd's API can express are checked.
     pub(in crate::world) fn rejects_changes(&mut self, id: MemberId, changes: &[Change]) -> bool {
         let request = match changes {
-            _ if !self.has_policy(Policy::CheckMembers) => return false,
+            _ if !self.config.checks_members => return false,
             [Change::AddVoter { .. }] => MemberRequest::AddVoter(Vec::new()),
             [Change::AddLearner { promote, .. }] => MemberRequest::AddLearner(Vec::new(), *promote),
             [Change::Remove { id }] => MemberRequest::Remove(*id),
@@ -330,7 +338,7 @@ impl World {
             cluster_version,
         };
         let Err(rejection) = view.plan(request) else { return false };
-        self.record_decision(id, Policy::CheckMembers, || plain(&rejection));
+        self.record_decision(id, "check-members", || plain(&rejection));
         true
     }
 }

@@ -15,7 +15,6 @@ use kvraft_replica::{
 
 use crate::{
     network::Endpoint,
-    plan::Policy,
     types::Counter,
     world::{LANE_DELAY, World, observers::Notice},
 };
@@ -91,7 +90,7 @@ fn job_of(request: &ClientRequest) -> Option<(Job, Bytes)> {
 
 impl World {
     pub(crate) fn has_schedulers(&self) -> bool {
-        self.config.greedy_clients > 0 || self.has_policy(Policy::FairScheduling)
+        self.config.greedy_clients > 0 || self.config.schedules_fairly
     }
 
     /// The scheduler of a running server and its local time, if the run has schedulers.

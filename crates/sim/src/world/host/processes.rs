@@ -11,7 +11,7 @@ use kvraft_simdisk::CrashPolicy;
 
 use super::server::Lifecycle;
 use crate::{
-    plan::{Milestone, Target, directive::Size},
+    plan::{Milestone, Target},
     types::{Counter, Rule, Violation},
     wording::plain_panic,
     world::{CLUSTER, Purpose, RESTART_MIN, Stage, World, actors::Signal, observers::Notice},
@@ -21,7 +21,6 @@ use crate::{
 pub(in crate::world) struct Processes {
     /// Seeds the processes that start with the run, and thus selects the first leader.
     seed_prng: Prng,
-    sizes: Vec<Size>,
     /// The servers that start with a hold on the cluster version.
     held: Vec<(Target, VersionHold)>,
     /// The server and component whose code is running, to which a panic is attributed.
@@ -31,9 +30,9 @@ pub(in crate::world) struct Processes {
 }
 
 impl Processes {
-    pub(in crate::world) fn new(root: &Prng, sizes: Vec<Size>) -> Self {
+    pub(in crate::world) fn new(root: &Prng) -> Self {
         let seed_prng = root.fork("timeouts");
-        Self { seed_prng, sizes, held: Vec::new(), running: None, outputs: Vec::new() }
+        Self { seed_prng, held: Vec::new(), running: None, outputs: Vec::new() }
     }
 }
 
@@ -44,7 +43,6 @@ impl World {
         let incarnation = server.incarnation + 1;
         let versions = server.versions();
         let mut options = self.config.open_options(id, CLUSTER, incarnation, versions, seed);
-        self.processes.sizes.iter().for_each(|size| size.apply(&mut options));
         // A client needs a round trip to acknowledge a response. The third delay is a margin.
         options.watch.stall_timeout = options.watch.stall_timeout.max(self.frame_delay_max() * 3);
         options.raft.defers_to_coordinator = self.defers_to_coordinator();

@@ -181,7 +181,7 @@ fn named_line(keyword: &str, name: &str) -> String {
         return format!("set {name} SETTING");
     }
     let error = error_of(&format!("size {name} {}", u64::MAX));
-    let limits: Vec<_> = error.split_whitespace().filter(|it| it.parse::<u64>().is_ok()).collect();
+    let limits: Vec<_> = error.split([' ', ',']).filter(|it| it.parse::<u64>().is_ok()).collect();
     format!("size {name} N|{}", limits.join("|"))
 }
 
