@@ -26,7 +26,8 @@ use self::{
         read_leases,
     },
     limits::{
-        admission, fair_shares, memory, queues, reserves, resources, retention, space, unflushed,
+        admission, fair_shares, memory, queues, reserves, resources, retention, set_aside, space,
+        unflushed,
     },
     liveness::{failures, health, idle, outages, policies, progress, quiescence, syncing},
     membership::{configurations, copies, decisions, rejoin, versions},
@@ -127,6 +128,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(decisions::Decisions),
         // A quarter of a smaller reserve is 0 bytes, which disables it.
         only_if(config.disk_reserve >= 4, reserves::Reserves::default()),
+        only_if(config.disk_reserve > 0, set_aside::SetAside::default()),
         always(storage_trials::StorageTrials),
         always(damage_trials::DamageTrials),
         always(memory::MemoryShares::default()),

@@ -30,7 +30,9 @@ use crate::world::Registration;
 pub(crate) use conditions::{THIN_LINK_BYTES, conditions_of};
 #[cfg(test)]
 pub(crate) use rejoin::{Machines, Volume, new_startup};
-pub(crate) use triggers::{recipes::outdate_table, triggered_faults};
+pub(crate) use triggers::{
+    chains::interrupt_log_repairs, recipes::outdate_table, triggered_faults,
+};
 
 /// The faults, in the order in which they receive a signal. Notes come before the fault that they
 /// describe, and repairs come after the faults that end automatically.

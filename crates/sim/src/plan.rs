@@ -248,6 +248,13 @@ pub enum Fault {
         /// The seed that selects the file, byte and bit.
         draw: u64,
     },
+    /// Power is lost, a segment of the journal is cut short at a sector, and the server restarts.
+    TruncateJournal {
+        /// The affected server.
+        server: MemberId,
+        /// The seed that selects the segment and the sector.
+        draw: u64,
+    },
     /// Stored records are corrupted on all servers at once. Each stays intact on one voter.
     ColdRot {
         /// The seed that selects the records and bits.

@@ -14,6 +14,7 @@ mod greedy;
 mod large_values;
 mod late_renewals;
 mod latency;
+mod lease_users;
 mod lock_service;
 mod locks;
 mod logins;
@@ -44,6 +45,7 @@ pub(crate) const ALL: &[Registration] = &[
     watchers::REGISTRATION,
     locks::REGISTRATION,
     late_renewals::REGISTRATION,
+    lease_users::REGISTRATION,
     lock_service::REGISTRATION,
     administrator::REGISTRATION,
     root_setup::REGISTRATION,
@@ -72,6 +74,7 @@ mod endpoints {
     pub(super) const API: u64 = 100;
     pub(super) const WATCHERS: u64 = 2_000;
     pub(super) const LOCKS: u64 = 3_000;
+    pub(super) const LEASE_USERS: u64 = 3_900;
     pub(super) const ROOT: u64 = 4_000;
 }
 

@@ -1,5 +1,5 @@
-//! Silent and latent disk faults: bit flips, lost or misdirected writes, unreadable sectors and
-//! misdirected reads.
+//! Silent and latent disk faults: bit flips, lost or misdirected writes, truncated files, unreadable
+//! sectors and misdirected reads.
 //!
 //! These faults affect durable data. They are injected while the server is down, because a running
 //! process would read from the page cache and not see them. The simulator restricts them so that
@@ -11,6 +11,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{DiskState, File, SECTOR_SIZE_BYTES, SimDisk, image::Image, lock};
+
+/// A file as it was before [`SimDisk::truncate`].
+#[derive(Debug)]
+pub struct IntactFile {
+    path: String,
+    image: Image,
+}
 
 impl SimDisk {
     /// Bit rot: flips the bits of `mask` in one byte, durably. False when there is no such byte.
@@ -29,6 +36,22 @@ impl SimDisk {
     /// changed.
     pub fn lose_write(&self, path: &str, offset: u64) -> bool {
         self.change(path, |image| image.lose_write(sector_of(offset)))
+    }
+
+    /// Truncation: durably removes the sector at `offset` and all later ones. Returns `None` if there
+    /// is no such sector.
+    pub fn truncate(&self, path: &str, offset: u64) -> Option<IntactFile> {
+        let image = lock(&self.state).image(path)?.clone();
+        self.change(path, |image| image.truncate(sector_of(offset)))
+            .then(|| IntactFile { path: path.to_owned(), image })
+    }
+
+    /// Undoes a truncation, unless the file has been removed since.
+    pub fn put_back(&self, IntactFile { path, image }: IntactFile) {
+        self.change(&path, |current| {
+            *current = image;
+            true
+        });
     }
 
     /// Misdirected read: the next read of the sector at `at` returns the content of the sector at

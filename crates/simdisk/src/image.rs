@@ -186,6 +186,20 @@ impl Image {
         self.replace(sector, &bytes)
     }
 
+    /// Durably removes this sector and all later ones. Returns false if there is no such sector.
+    pub(super) fn truncate(&mut self, sector: usize) -> bool {
+        let size = sector * SECTOR_SIZE_BYTES;
+        let removed = self.size().checked_sub(size).and_then(|count| self.read_vec(size, count));
+        let Some(removed) = removed.filter(|bytes| !bytes.is_empty()) else { return false };
+        self.set_len(size);
+        self.sync();
+        // No read reaches the removed sectors, so the last remaining one carries the damage.
+        if removed.iter().any(|byte| *byte != 0) {
+            self.damaged.insert(sector.saturating_sub(1));
+        }
+        true
+    }
+
     /// Sectors that the last sync has written.
     pub(super) fn written_last(&self) -> impl Iterator<Item = usize> {
         self.previous.sectors()

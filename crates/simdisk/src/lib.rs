@@ -44,6 +44,7 @@ use kvraft_base::Prng;
 
 pub use copies::CopyCounts;
 pub use costs::{DiskCosts, DiskStats};
+pub use decay::IntactFile;
 use image::Image;
 pub use incidents::Incident;
 use names::{FileId, Names};

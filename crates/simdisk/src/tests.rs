@@ -597,3 +597,22 @@ fn intermediate_versions_survive_only_on_request() {
     assert_eq!(survivors(disk()), [3, 6]);
     assert_eq!(survivors(disk().with_intermediate_versions()), [3, 4, 5, 6]);
 }
+
+#[test]
+fn truncation_survives_a_crash_until_the_file_is_put_back() {
+    let disk = SimDisk::default();
+    let contents = [7; 3 * SECTOR_SIZE_BYTES];
+    drop(disk.set_contents("file", &contents));
+    disk.sync_dir("").unwrap();
+    assert!(disk.truncate("file", contents.len() as u64).is_none());
+
+    let intact = disk.truncate("file", SECTOR_SIZE_BYTES as u64 + 1).unwrap();
+    disk.crash(&mut Prng::new(1), CrashPolicy::LOSE_ALL);
+    let disk = disk.reboot();
+    assert_eq!(disk.contents("file"), contents[..SECTOR_SIZE_BYTES]);
+    assert!(disk.has_damage("file"));
+
+    disk.put_back(intact);
+    assert_eq!(disk.contents("file"), contents);
+    assert!(!disk.has_damage("file"));
+}

@@ -7,5 +7,6 @@ pub(super) mod queues;
 pub(super) mod reserves;
 pub(super) mod resources;
 pub(super) mod retention;
+pub(super) mod set_aside;
 pub(super) mod space;
 pub(super) mod unflushed;

@@ -104,7 +104,9 @@ pub(super) fn check_effect(world: &World, fault: &Fault) -> Result<(), String> {
         Fault::ClientCrash { client, .. } | Fault::ClientPause { client, .. } => {
             check_client(world, *client)
         }
-        Fault::Rot { server, .. } | Fault::BadSector { server, .. } => check_server(world, *server),
+        Fault::Rot { server, .. }
+        | Fault::TruncateJournal { server, .. }
+        | Fault::BadSector { server, .. } => check_server(world, *server),
         Fault::Coordinator(fault) => {
             require(
                 world.config.coordinator,

@@ -1,5 +1,5 @@
-//! Silent disk faults: bit flips while a server is down, lost or misdirected writes, and unreadable
-//! sectors.
+//! Silent disk faults: bit flips while a server is down, lost or misdirected writes, truncated
+//! journals, and unreadable sectors.
 //!
 //! The location is drawn at injection time from a number in the plan, because the disk contents are
 //! not known earlier. Any sector may be hit, but the journal's last batches are never zeroed,
@@ -10,10 +10,13 @@
 //! - until a damaged server is repaired, the other servers form a quorum in every configuration
 //!   that may become active, so acknowledged data stays on a quorum.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kvraft_base::{Disk, MemberId, Prng};
-use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
+use kvraft_simdisk::{IntactFile, SECTOR_SIZE_BYTES, SimDisk};
 
 use super::{
     cold_rot::damaged_revisions,
@@ -52,9 +55,19 @@ impl Actor for Rot {
             Signal::Fault(item, Fault::Rot { decay, server, part, draw }) => {
                 (item, rot(self, world, server, decay, part, draw))
             }
+            Signal::Fault(item, Fault::TruncateJournal { server, draw }) => {
+                (item, truncate_journal(world, server, draw))
+            }
             _ => return,
         };
         world.notes.add_error(item, result);
+    }
+}
+
+fn check_is_in_use(world: &World, id: MemberId) -> Result<(), &'static str> {
+    match world.servers.get(&id) {
+        Some(server) if server.lifecycle == Lifecycle::InUse => Ok(()),
+        _ => Err("had no effect: the server is not in use"),
     }
 }
 
@@ -64,9 +77,7 @@ fn check_damage_is_tolerable(
     id: MemberId,
     part: Part,
 ) -> Result<(), &'static str> {
-    if world.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
-        return Err("had no effect: the server is not in use");
-    }
+    check_is_in_use(world, id)?;
     world.find_repaired();
     let may_hit = match part {
         Part::Journal => may_damage(world, id),
@@ -112,7 +123,7 @@ fn rot(
         }
     }
     let is_hit = inflict(&disk, &place, decay, &mut prng);
-    let _: std::time::Duration = disk.take_cost();
+    let _: Duration = disk.take_cost();
     if !is_hit {
         return Err(ONLY_CRASHED);
     }
@@ -198,6 +209,52 @@ fn is_detectable(
     }
     *zeroed = all;
     true
+}
+
+/// Cuts a server's power, truncates a segment of its journal, and restarts the server.
+///
+/// Peers can replace the entries of an older segment. The newest one may hold a vote, so the server
+/// must refuse to start unless it has lost nothing. The operator then puts the intact file back,
+/// which makes this fault tolerable for any cluster.
+fn truncate_journal(world: &mut World, id: MemberId, draw: u64) -> Result<(), &'static str> {
+    check_is_in_use(world, id)?;
+    let may_lose_entries = check_damage_is_tolerable(world, id, Part::Journal).is_ok();
+    world.crash(id);
+    let disk = world.servers[&id].disk.reboot();
+    let mut prng = Prng::new(draw);
+    let mut paths = segments(&disk);
+    let newest = paths.pop();
+    let older = prng.pick(&paths).filter(|_| may_lose_entries && prng.chance(1, 2)).cloned();
+    let is_newest = older.is_none();
+    let intact = older.or(newest).and_then(|path| truncate(&disk, &path, &mut prng));
+    let Some(intact) = intact else {
+        world.start(id);
+        return Err("only restarted the server: its journal has no sector");
+    };
+    world.counts.add(Counter::JournalTruncated, 1);
+    if is_newest {
+        world.server(id).has_truncated_journal = true;
+        world.start(id);
+        world.server(id).has_truncated_journal = false;
+        if !world.servers[&id].is_up() {
+            world.servers[&id].disk.put_back(intact);
+        }
+    } else {
+        record_damage(world.server(id), Part::Journal, false);
+        world.start(id);
+    }
+    Ok(())
+}
+
+/// Cuts a file at any sector. Prefers those with data, and the sizes that the file may once have had.
+fn truncate(disk: &SimDisk, path: &str, prng: &mut Prng) -> Option<IntactFile> {
+    let contents = disk.contents(path);
+    let used_bytes = contents.iter().rposition(|byte| *byte != 0)? + 1;
+    let end = prng.one_of(&[used_bytes, used_bytes, used_bytes, contents.len()]);
+    let offset = prng.below(end as u64);
+    let unit = prng.one_of(&[SECTOR, SECTOR, 4096]);
+    let _: Duration = disk.take_cost();
+    disk.truncate(path, offset - offset % unit)
 }
 
 /// Makes a sector unreadable. The server may give up its data, so the limits of

@@ -5,7 +5,7 @@
 //! the second vote of the run is granted. A further `on` in the same line counts its events from
 //! that moment.
 
-mod chains;
+pub(super) mod chains;
 pub(super) mod recipes;
 
 use std::time::Duration;

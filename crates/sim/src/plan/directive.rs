@@ -113,6 +113,9 @@ directives! {
     /// Adds clients that queue for one lock.
     "contenders" [" N"] Contenders { count: u64 = bounded("number of clients", 100), };
 
+    /// Adds users that renew leases with keys, mostly on lagging servers.
+    "lease-users" [""] LeaseUsers {};
+
     /// Starts the servers with a root password.
     "root-password" [""] RootPassword {};
 

@@ -131,6 +131,10 @@ fn draw_fault(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
         K::Misdirect => break_rot(config, prng, Decay::Misdirect),
         K::Misread => break_rot(config, prng, Decay::Misread),
         K::LostWrite => break_rot(config, prng, Decay::Lose),
+        K::TruncateJournal => {
+            let server = draw_server(config, prng);
+            (Fault::TruncateJournal { server, draw: prng.next_u64() }, None)
+        }
         K::ReadError => break_read(config, prng),
         K::Partition => break_partition(config, prng),
         K::Block | K::Clog | K::Lag | K::Throttle => break_link(config, prng, kind),

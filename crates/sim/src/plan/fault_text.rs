@@ -203,6 +203,7 @@ faults! {
         Rot[Lose] { server: server(), part: part(), draw: number("draw") };
     "misread" [" SERVER table|journal SEED"]
         Rot[Misread] { server: server(), part: part(), draw: number("draw") };
+    "truncate-journal" [" SERVER SEED"] TruncateJournal { server: server(), draw: number("draw") };
     "cold-rot" [" SEED"] ColdRot { draw: number("draw") };
     "bad-sector" [" SERVER table|journal SEED"]
         BadSector { server: server(), part: part(), draw: number("draw") };

@@ -159,6 +159,8 @@ fault_kinds! {
     ColdRot: "cold-rot", 1, [Disk];
     /// Disks are lost or unmounted for a while, and their servers rejoin automatically.
     Wipe: "wipe", 2, [Membership];
+    /// A segment of a journal is cut short at any sector.
+    TruncateJournal: "truncate-journal", 1, [Disk];
 }
 
 impl FromStr for FaultKind {

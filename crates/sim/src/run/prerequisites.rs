@@ -7,7 +7,7 @@ use crate::{
     faults::{conditions_of, triggered_faults},
     plan::{
         DirectiveType, Fault,
-        directive::{Logins, RootPassword},
+        directive::{LeaseUsers, Logins, RootPassword},
     },
 };
 
@@ -17,6 +17,7 @@ pub(super) fn notes(Scenario { config, plan, .. }: &Scenario) -> Vec<String> {
         notes.push(format!("`{subject}` had no effect: it needs {setting}"));
     };
     for (keyword, is_used) in [
+        (LeaseUsers::KEYWORD, plan.has::<LeaseUsers>()),
         (Logins::KEYWORD, plan.has::<Logins>()),
         (RootPassword::KEYWORD, plan.has::<RootPassword>()),
     ] {

@@ -44,6 +44,7 @@ const DRAWN_KEYWORDS: &[&str] = &[
     directive::ExpectRest::KEYWORD,
     directive::Hold::KEYWORD,
     directive::LateFrames::KEYWORD,
+    directive::LeaseUsers::KEYWORD,
     directive::Logins::KEYWORD,
     directive::RecordFlights::KEYWORD,
     directive::RootPassword::KEYWORD,

@@ -30,13 +30,14 @@ use crate::{
 };
 
 /// Fault kinds that stress the same code, and so are enabled together. Each group has its weight.
-const THEMES: [(&[FaultKind], u64); 10] = [
+const THEMES: [(&[FaultKind], u64); 11] = [
     (&[K::Crash, K::Power, K::Kill, K::Rolling, K::Fuse, K::Ambush, K::Stop, K::Upgrade], 3),
     (&[K::Disconnect, K::Partition, K::Block, K::Clog, K::Lag, K::Throttle], 3),
     (&[K::Loss, K::Duplicate, K::Reorder, K::Corrupt, K::Coordinator], 2),
     (&[K::Pause, K::Suspend, K::Jump, K::Drift, K::Usurp, K::StaleLeader], 2),
     (&[K::Slow, K::Stall, K::SyncError, K::FalseClean, K::WriteError, K::Full, K::NearlyFull], 2),
     (&[K::Rot, K::Misdirect, K::Misread, K::LostWrite, K::ReadError, K::ColdRot], 3),
+    (&[K::TruncateJournal], 1),
     (&[K::Members, K::Regrow, K::Transfer, K::Replace, K::Upgrade], 3),
     (&[K::Wipe], 1),
     (&[K::ColdRot], 1),

@@ -80,12 +80,13 @@ impl Default for DrawOptions {
 
 /// Fault kinds that are not supported for user-defined systems, because they need members, a leader
 /// or a known file layout.
-const UNSUPPORTED_KINDS: [FaultKind; 16] = [
+const UNSUPPORTED_KINDS: [FaultKind; 17] = [
     FaultKind::Rot,
     FaultKind::ColdRot,
     FaultKind::Misdirect,
     FaultKind::LostWrite,
     FaultKind::Misread,
+    FaultKind::TruncateJournal,
     FaultKind::Members,
     FaultKind::Regrow,
     FaultKind::Transfer,
@@ -143,6 +144,7 @@ fn check_supported(fault: &Fault) -> Result<(), String> {
     let is_unsupported = match fault {
         Fault::Rot { .. }
         | Fault::ColdRot { .. }
+        | Fault::TruncateJournal { .. }
         | Fault::BadSector { .. }
         | Fault::Change(_)
         | Fault::Transfer(_)

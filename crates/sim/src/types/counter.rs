@@ -385,6 +385,12 @@ named_enum! {
     EntryWaitedForFlush: "entry waited for a flush",
     RequestWaitedForMemory: "request waited for memory",
     MemoryQueueWasFull: "memory queue was full",
+    JournalTruncated: "journal truncated",
+    TruncatedJournalRefused: "start refused for a truncated journal",
+    RestartBeforeLogRepair: "restart before a log was repaired",
+    WatcherReadDuringDeletion: "watcher read during a large deletion",
+    LeaderLackedSpaceForPuts: "leader appended without space for puts",
+    DelegatedKeepAliveDenied: "delegated keep-alive denied",
 }
 
 impl Counter {

@@ -192,7 +192,8 @@ rules! {
     ReadsAreConfirmed: "reads-are-confirmed" in Linearizable,
     /// A healthy cluster serves requests within their round trips.
     RequestsWaitForNoTimer: "requests-wait-for-no-timer" in Convergence,
-    /// A server keeps its reserve file, and measures its free space after a burst of entries.
+    /// A server keeps its reserve file, and measures its free space after a burst of entries. A put
+    /// leaves the space for deleting all keys and reclaiming their space.
     ReserveIsMaintained: "reserve-is-maintained" in RoomIsUsed,
     /// A response equals that of a single store which has applied every write that was acknowledged
     /// before the request.

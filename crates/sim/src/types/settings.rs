@@ -314,6 +314,9 @@ settings! {
     /// The delay of the next batch of watch events, per response.
     "watch-batch-us": watch_batch_us in [0, 1_000] =>
         |it, size| it.watch.batch_delay = Duration::from_micros(size as u64);
+    /// One write to a record segment. The limits for joined reads follow from it.
+    "record-buffer-bytes": record_buffer_bytes in [128, 1 << 10, 64 << 10] =>
+        |it, size| it.store.record_buffer_size_bytes = size;
     /// The memory limit. It also caps the sizes above.
     "memory-mib": memory_mib in [64, 128, 1_024] =>
         |it, size| it.limit_memory(MemoryBudget::new((size as u64) << 20));

@@ -12,7 +12,8 @@ use kvraft_history::{OpName, Searched};
 use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Message};
 use kvraft_replica::{
-    ClientRequest, Fatal, Frame, IntegrityEvent, LaneId, LaneOutput, NotSent, ReplicaError, Reply,
+    ClientRequest, Fatal, Frame, IntegrityEvent, LaneId, LaneOutput, NodeIn, NotSent, ReplicaError,
+    Reply,
     policy::{PermissionGate, Retention},
 };
 
@@ -111,6 +112,8 @@ pub(crate) enum Notice<'a> {
     Reply(MemberId, &'a Reply),
     /// The client of a pending request would retry it on another server.
     Redirectable(MemberId, Ticket),
+    /// A server's `Node` receives another lane's report on disk space.
+    SpaceReport(MemberId, &'a NodeIn),
     /// A server's watch hub receives a client's input.
     WatchInput(&'a WatchIn),
     /// A server's watch hub responds on this stream.

@@ -13,11 +13,12 @@ use crate::{
 
 /// Faults that the simulator skips if the cluster could not survive them, or that a run's settings
 /// may disable. The recording does not show whether they took place.
-const UNCONFIRMED_FAULTS: [&str; 10] = [
+const UNCONFIRMED_FAULTS: [&str; 11] = [
     "rot",
     "misdirect",
     "lost-write",
     "misread",
+    "truncate-journal",
     "cold-rot",
     "bad-sector",
     "replace",

@@ -42,6 +42,7 @@ const INJECTED: &[(&str, &[&str], &[FaultKind])] = &[
     ("misdirected writes", &["write misdirected"], &[K::Misdirect]),
     ("misdirected reads", &["read to be answered from elsewhere"], &[K::Misread]),
     ("lost writes", &["synced write lost"], &[K::LostWrite]),
+    ("truncated journals", &["journal truncated"], &[K::TruncateJournal]),
     ("corrupted old records", &["cold damage"], &[K::ColdRot]),
     ("lost disks", &["disk lost for ever", "volume unmounted"], &[K::Replace, K::Wipe]),
     ("membership changes", &["members changed"], &[K::Members, K::Regrow]),

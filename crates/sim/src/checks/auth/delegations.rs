@@ -4,7 +4,7 @@
 //! log during the check. For an admission, this is one index.
 
 use kvraft_base::Index;
-use kvraft_kv::{Action, Answer, AuthAnswer, AuthQuery, Query, Requester};
+use kvraft_kv::{Action, Answer, AuthAnswer, AuthQuery, Query, RequestError, Requester};
 
 use crate::{
     model::State,
@@ -32,6 +32,9 @@ impl Observer for Delegations {
             }
             _ => false,
         };
+        let lacks_permission = response.verdict == Err(RequestError::PermissionDenied);
+        out.counts
+            .add_if(Counter::DelegatedKeepAliveDenied, request.lease.is_some() && lacks_permission);
         let mut states =
             (floor.0..=world.ledger.end().0).filter_map(|index| model.at(Index(index)));
         let is_right =

@@ -46,6 +46,7 @@ impl Observer for Durability {
             }
             Notice::Recovered(id, found) => {
                 check_recovery(world, id, found, out);
+                out.counts.add_if(Counter::RestartBeforeLogRepair, self.owed.contains_key(&id));
                 let mut committed = world.ledger.agreed().iter().map(Entry::position);
                 if found.log_incomplete
                     && let Some(last) = committed.rfind(|it| world.ledger.durable(id).holds(*it))

@@ -153,7 +153,7 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
             is_fatal(world, server, damage, out)
         }
         ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. }) => {
-            has_lost_data
+            has_lost_data || server.has_truncated_journal
         }
         ReplicaError::Store(OpenError::NoSpaceToRebuild { error, .. }) => {
             let has_cause = server.lacks_data() || server.has_flipped_records;

@@ -16,6 +16,7 @@ use crate::{
 
 /// Faults, with the kinds that they need. `SOON` stands for a time within which the peers notice
 /// nothing, `LATER` for one in which they elect a leader and move on, and `ANY` for either.
+/// `FEW` stands for a small number.
 type Template = (&'static [FaultKind], &'static str);
 
 const DEPOSITIONS: &[Template] = &[
@@ -67,7 +68,18 @@ const EXPOSURES: &[Template] = &[
     (&[K::Transfer, K::Crash], "transfer it then ANY crash other then LATER restart other"),
 ];
 
+/// Faults that restart a server before, or while, its peers repair its log.
+const REPAIR_INTERRUPTIONS: &[Template] = &[
+    (&[K::Fuse], "fuse it FEW then ANY restart it then LATER restart it"),
+    (&[K::Ambush], "ambush it write FEW then ANY restart it then LATER restart it"),
+    (&[K::Ambush], "ambush it sync FEW then ANY restart it then LATER restart it"),
+    (&[K::Crash], "crash it then SOON restart it"),
+    (&[K::Stop], "stop it then ANY restart it"),
+    (&[K::Partition, K::Kill], "isolate it then ANY kill it then 0s restart it then SOON heal"),
+];
+
 pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
+    interrupt_log_repairs(draft, &mut prng.fork("log repairs"));
     draw_flapping_voter(draft, &mut prng.fork("preferred"));
     let mut lines = Vec::new();
     let start = |prng: &mut Prng| format!("commit {}", prng.between(2, 60));
@@ -106,6 +118,17 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
     }
 }
 
+/// Interrupts some repairs of damaged logs. Otherwise a repair ends within a few round trips, long
+/// before the next fault.
+pub(crate) fn interrupt_log_repairs(draft: &mut Draft, prng: &mut Prng) {
+    for number in 1..=prng.one_of(&[0, 2, 8]) {
+        let clause = draw_clause(draft, &format!("loss {number}"), REPAIR_INTERRUPTIONS, prng);
+        if let Some(clause) = clause.filter(|_| prng.chance(2, 3)) {
+            draft.add_line(&clause);
+        }
+    }
+}
+
 /// Gives one voter the highest priority, and crashes it whenever leadership is about to move.
 fn draw_flapping_voter(draft: &mut Draft, prng: &mut Prng) {
     let count = draft.config.leader_priorities.len();
@@ -136,6 +159,7 @@ fn draw_clause(draft: &Draft, event: &str, faults: &[Template], prng: &mut Prng)
             "SOON" => soon,
             "LATER" => later,
             "ANY" => prng.one_of(&[soon, (soon.1, later.0)]),
+            "FEW" => return prng.between(1, 8).to_string(),
             _ => return word.to_owned(),
         };
         seconds(prng.duration(least, most))

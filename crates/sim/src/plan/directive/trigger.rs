@@ -57,6 +57,8 @@ named_enum! {
     Discard: "discard",
     /// A `prolong` line begins to hold the server in a transient state.
     Prolong: "prolong",
+    /// The process has started with a log that lacks entries.
+    Loss: "loss",
 }
 
 /// The triggers of one line. Each counts its events from the firing of the previous one.

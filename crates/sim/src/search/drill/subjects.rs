@@ -8,7 +8,7 @@ use kvraft_replica::TransientState as S;
 
 use super::{Drill, START};
 use crate::{
-    faults::outdate_table,
+    faults::{interrupt_log_repairs, outdate_table},
     plan::{
         FaultKind,
         directive::{Api, ApiRequest},
@@ -31,6 +31,7 @@ pub(super) const SUBJECTS: &[fn(&mut Drill)] = &[
     memory,
     machines,
     leadership,
+    damaged_journals,
 ];
 
 fn ms(count: u64) -> Duration {
@@ -209,6 +210,29 @@ fn damaged_files(drill: &mut Drill) {
     {
         drill.prolong(&[state], START);
     }
+}
+
+/// Journals lose entries that no table covers, and their servers restart during the repair.
+fn damaged_journals(drill: &mut Drill) {
+    let config = &mut drill.draft.config;
+    config.checkpoint_interval = ms(5_000);
+    config.segment_size_bytes = 8 << 10;
+    // Small Appends let a fault interrupt a repair that has begun.
+    config.append_bytes = Some(200);
+    config.appends_in_flight = drill.prng.one_of(&[Some(4), None]);
+    for at in drill.schedule_rounds(8, ms(1_000)) {
+        let place = drill.prng.next_u64();
+        let damage = drill.prng.one_of(&[
+            "rot TARGET journal",
+            "rot TARGET journal",
+            "bad-sector TARGET journal",
+            "truncate-journal TARGET",
+        ]);
+        drill.request(at - ms(100), "fill /a/ 0 3 v*1000");
+        drill.inject(at, &format!("{damage} {place} then 0s kill TARGET then 0s restart TARGET"));
+    }
+    interrupt_log_repairs(&mut drill.draft, &mut drill.prng);
+    drill.prolong(&[S::LogIncomplete], ms(6_000));
 }
 
 /// Records are damaged on all servers at once.

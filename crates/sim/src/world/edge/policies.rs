@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    pub(super) fn gate_of(&self, id: MemberId) -> Option<PermissionGate> {
+    pub(crate) fn gate_of(&self, id: MemberId) -> Option<PermissionGate> {
         self.servers.lanes(id)?.policies.gate
     }
 

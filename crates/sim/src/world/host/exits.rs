@@ -72,6 +72,10 @@ impl World {
         if server.lifecycle == Lifecycle::DataLost {
             self.counts.add(Counter::MistakesFound, u64::from(has_lost_end));
             self.server(id).lifecycle = Lifecycle::Destroyed;
+        } else if has_lost_end {
+            // The operator puts the intact file back meanwhile.
+            self.counts.add(Counter::TruncatedJournalRefused, 1);
+            self.restart_later(id);
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
         } else if let ReplicaError::Store(OpenError::NoSpaceToRebuild { .. }) = error {

@@ -77,6 +77,9 @@ impl World {
                 request: ClientRequest::Query { linearizable: true, .. },
                 ..
             }) => self.counts.add(Counter::StaleReads, u64::from(self.is_stale_leader(id))),
+            LaneIn::Node(input @ (NodeIn::Room(_) | NodeIn::Demand(_) | NodeIn::TableRoom(_))) => {
+                self.publish(&Notice::SpaceReport(id, input));
+            }
             LaneIn::Watch(
                 input @ (WatchIn::Create { .. } | WatchIn::Cancel { .. } | WatchIn::Sent { .. }),
             ) => {
@@ -152,6 +155,11 @@ impl World {
             return self.end_inside_write(id);
         };
         self.record_step_causes(id, lane, cost);
+        if outputs.iter().any(|output| matches!(output, LaneOutput::Watch(_))) {
+            let is_expanding =
+                self.servers.lanes(id).is_some_and(|it| it.machine.kv().is_expanding());
+            self.counts.add_if(Counter::WatcherReadDuringDeletion, is_expanding);
+        }
         if lane == LaneId::Node {
             self.on_turn(id, &outputs);
         }

@@ -115,6 +115,9 @@ impl World {
             self.ledger.on_recovered(id, &found, may_miss);
             self.publish(&Notice::Started(id));
             self.signal(Signal::Milestone(id, Milestone::Start));
+            if found.log_incomplete {
+                self.signal(Signal::Milestone(id, Milestone::Loss));
+            }
         } else if !lanes.node.raft().awaits_admission() {
             // The lost part of the journal held no entries. The operator still replaces the server.
             return self.discard(id, Lifecycle::Destroyed);

@@ -115,6 +115,8 @@ pub(crate) struct Server {
     pub(crate) is_damaged: bool,
     /// Whether the journal has unrepaired damage.
     pub(crate) has_damaged_log: bool,
+    /// Whether the current start finds the newest segment of its journal truncated.
+    pub(crate) has_truncated_journal: bool,
     /// Whether the table has unrepaired damage, or is being rebuilt.
     pub(crate) has_damaged_table: bool,
     /// The revisions of the damaged records, or `None` if any record may be damaged.
@@ -181,6 +183,7 @@ impl Server {
             newest_known: 0,
             is_damaged: false,
             has_damaged_log: false,
+            has_truncated_journal: false,
             has_damaged_table: false,
             damaged_revisions: Some(BTreeSet::new()),
             has_dangling_rows: false,
