@@ -119,8 +119,8 @@ impl ColdRot {
             return Err("had no effect: the servers share no record in a segment");
         }
         self.ambush_after = prng.chance(1, 2).then(|| world.ledger.model.newest().compacted);
-        world.counts.add(Counter::ColdRots, 1);
-        world.counts.add(Counter::ColdRotsEverywhere, u64::from(hit.len() == ids.len()));
+        world.counts.add(Counter::RecordsCorrupted, 1);
+        world.counts.add(Counter::RecordsCorruptedEverywhere, u64::from(hit.len() == ids.len()));
         Ok(())
     }
 

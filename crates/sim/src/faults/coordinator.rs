@@ -156,7 +156,7 @@ impl SimCoordinator {
             self.send_to_server(world, link, ToServer::GetLogState {});
         }
         for link in targets {
-            world.counts.add(Counter::Lies, 1);
+            world.counts.add(Counter::ArbitraryHints, 1);
             self.send_to_server(world, link, ToServer::LeaderLost { leader });
         }
     }

@@ -281,7 +281,7 @@ impl Operators {
             return Err("had no effect: too many membership changes are pending");
         }
         if !leaves_quorums(world, &changes) {
-            world.counts.add(Counter::ChangeForbidden, 1);
+            world.counts.add(Counter::UnsafeChangeSkipped, 1);
             return Err(spare(world, UNSAFE_CHANGE));
         }
         for change in &changes {
@@ -303,7 +303,7 @@ impl Operators {
         id: MemberId,
     ) -> Result<Vec<MemberChange>, &'static str> {
         if !world.servers.contains_key(&id) || !may_lose(world, id) {
-            world.counts.add(Counter::ChangeForbidden, 1);
+            world.counts.add(Counter::UnsafeChangeSkipped, 1);
             return Err(spare(world, NEEDS_DATA));
         }
         mistakes::lose_disk(world, id, &mut self.prng);

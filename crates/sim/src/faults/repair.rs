@@ -133,7 +133,7 @@ impl Repair {
     }
 
     fn leave(&mut self, world: &mut World, id: MemberId, fate: Fate) {
-        world.counts.add(Counter::LeftBehind, 1);
+        world.counts.add(Counter::LeftUnrepaired, 1);
         world.trace.record(world.now, None, "leave", id.0, || format!("s{id} {}", plain(&fate)));
         world.record_world("LeftBroken", format_args!("server{id} {fate}"));
         let servers = world.server_ids();

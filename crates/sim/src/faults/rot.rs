@@ -131,8 +131,8 @@ fn rot(
     let is_traceable = decay != Decay::Misread && place.path != "table";
     record_damage(world.server(id), part, is_traceable);
     match part {
-        Part::Table => world.counts.add(Counter::TableRotted, 1),
-        Part::Journal => world.counts.add(Counter::JournalRotted, 1),
+        Part::Table => world.counts.add(Counter::TableCorrupted, 1),
+        Part::Journal => world.counts.add(Counter::JournalCorrupted, 1),
     }
     match decay {
         Decay::Flip => {}
@@ -140,7 +140,7 @@ fn rot(
         Decay::Lose => world.counts.add(Counter::WritesLost, 1),
         Decay::Misread => world.counts.add(Counter::Misreads, 1),
     }
-    world.counts.add(Counter::NewestRotted, u64::from(place.is_newest));
+    world.counts.add(Counter::NewestSegmentCorrupted, u64::from(place.is_newest));
     Ok(())
 }
 

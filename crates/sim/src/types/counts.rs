@@ -128,11 +128,11 @@ impl Counts {
         for note in notes {
             match note {
                 Note::TableSetAside { .. } => self.add(Counter::TableSetAside, 1),
-                Note::StateMissing { .. } => self.add(Counter::HollowStart, 1),
+                Note::StateMissing { .. } => self.add(Counter::StartWithoutState, 1),
                 Note::LogIncomplete { .. } | Note::TailLost { .. } => {
-                    self.add(Counter::MutedStart, 1)
+                    self.add(Counter::StartWithIncompleteLog, 1)
                 }
-                Note::JournalCut { .. } => self.add(Counter::JournalCut, 1),
+                Note::JournalCut { .. } => self.add(Counter::JournalDiscarded, 1),
                 Note::InstallRolledForward { .. } => self.add(Counter::InstallCompleted, 1),
                 _ => {}
             }

@@ -13,5 +13,5 @@ fn greedy_clients_are_queued_and_held_back() {
         report.assert_clean();
         seen.add_all(&report.counts);
     }
-    assert!(seen[Counter::QueuedFairly] > 0 && seen[Counter::HeldBack] > 0, "{seen:?}");
+    assert!(seen[Counter::QueuedFairly] > 0 && seen[Counter::HeavyClientThrottled] > 0, "{seen:?}");
 }

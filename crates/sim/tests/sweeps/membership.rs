@@ -48,7 +48,7 @@ fn every_membership_event_occurs() {
             Counter::LearnerPromoted,
             Counter::LeaderRemoved,
             Counter::RemovedStopped,
-            Counter::RemovedDisturbed,
+            Counter::RemovedRequestedVotes,
             Counter::DisksLost,
             Counter::ChangeDone,
             Counter::ChangeRefused,

@@ -20,7 +20,7 @@ fn only_puts_wait_for_space() {
         report.assert_clean();
         let seen = &report.counts;
         assert_eq!(seen[Counter::DiskFailures], 0, "a server exited");
-        assert!(seen[Counter::NoRoom] > 0, "no write was rejected");
+        assert!(seen[Counter::RejectedForSpace] > 0, "no write was rejected");
         assert_eq!(seen[Counter::Answered], report.operation_count, "all operations complete");
     }
 }
@@ -39,6 +39,6 @@ fn nearly_full_disk_stops_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);
     let faults = FaultChoice { profile: Profile::Quiet, on, ..FaultChoice::default() };
     let choices = |_| Choices { faults, ..Choices::default() };
-    let seen = crate::run_clean(40, choices, &[Counter::NoRoom]);
+    let seen = crate::run_clean(40, choices, &[Counter::RejectedForSpace]);
     assert_eq!(seen[Counter::DiskFailures], 0, "a server exited");
 }

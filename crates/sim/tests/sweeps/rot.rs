@@ -12,11 +12,11 @@ fn corrupted_disks_are_repaired() {
         120,
         choices,
         &[
-            Counter::TableRotted,
-            Counter::JournalRotted,
+            Counter::TableCorrupted,
+            Counter::JournalCorrupted,
             Counter::TableSetAside,
-            Counter::HollowStart,
-            Counter::MutedStart,
+            Counter::StartWithoutState,
+            Counter::StartWithIncompleteLog,
         ],
     );
 }
@@ -31,7 +31,11 @@ fn cold_damage_on_all_servers_is_repaired() {
     crate::run_clean(
         16,
         choices,
-        &[Counter::ColdRotsEverywhere, Counter::RecordsFetched, Counter::DivergencesDetected],
+        &[
+            Counter::RecordsCorruptedEverywhere,
+            Counter::RecordsFetched,
+            Counter::DivergencesDetected,
+        ],
     );
 }
 

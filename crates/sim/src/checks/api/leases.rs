@@ -145,7 +145,7 @@ impl LeaseTimes {
                 for (_, lease) in
                     before.leases.iter().filter(|(id, _)| !after.leases.contains_key(id))
                 {
-                    out.counts.add(Counter::LeasesEnded, 1);
+                    out.counts.add(Counter::LeasesExpired, 1);
                     self.on_expired(world, lease.granted)?;
                 }
             }
@@ -188,7 +188,7 @@ impl LeaseTimes {
         let Some(life) = self.lives.get_mut(&granted) else { return Ok(()) };
         if is_alive {
             life.promised_until = life.promised_until.max(at + life.ttl);
-            out.counts.add(Counter::LocksKept, u64::from(renewed.is_some()));
+            out.counts.add(Counter::LocksRenewed, u64::from(renewed.is_some()));
         }
         life.check_expiry()?;
         let lease = life.lease;

@@ -85,9 +85,9 @@ impl Observer for SpaceRejections {
                     Outcome::Failed(Failure::NoRoom) => {
                         self.check_rejection(world, id, proposed, out)
                     }
-                    Outcome::Done(Ok(Response::Put(_))) => {
-                        out.counts.add(Counter::RoomAgain, u64::from(self.has_rejected))
-                    }
+                    Outcome::Done(Ok(Response::Put(_))) => out
+                        .counts
+                        .add(Counter::WriteAfterSpaceRejection, u64::from(self.has_rejected)),
                     _ => {}
                 }
             }
@@ -215,7 +215,7 @@ impl SpaceRejections {
         proposed: Option<Bytes>,
         out: &mut Findings,
     ) {
-        out.counts.add(Counter::NoRoom, 1);
+        out.counts.add(Counter::RejectedForSpace, 1);
         self.has_rejected = true;
         let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
         let is_over_quota = || self.was_full && reporters(world, id, Cause::OverQuota).count() > 0;

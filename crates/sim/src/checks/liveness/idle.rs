@@ -65,7 +65,7 @@ impl Observer for Idle {
                 match stage {
                     _ if !world.config.is_steady => {}
                     Stage::QuorumIdle | Stage::Idle => {
-                        out.counts.add(Counter::Steady, 1);
+                        out.counts.add(Counter::IdleStabilityChecked, 1);
                         self.until =
                             world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
                         self.watch(world, out);

@@ -28,7 +28,7 @@ impl Observer for Configurations {
         let Notice::Turn(turn) = notice else { return };
         let Turn { status, active: [before, after], steps, .. } = turn;
         self.commit_max = self.commit_max.max(status.commit);
-        out.counts.add(Counter::MembersCut, u64::from(after.0 < before.0));
+        out.counts.add(Counter::ConfigurationTruncated, u64::from(after.0 < before.0));
         // A resumed leader may commit an entry of its term, change the membership and step down in
         // one call of `step`.
         let is_own = |term: &Term| {

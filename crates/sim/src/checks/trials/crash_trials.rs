@@ -115,7 +115,7 @@ impl Observer for CrashTrials {
             Notice::Started(id) => out.record(self.try_crashes_after_start(world, id)),
             _ => return,
         }
-        out.counts.add(Counter::Rehearsals, std::mem::take(&mut self.trial_count));
+        out.counts.add(Counter::CrashTrials, std::mem::take(&mut self.trial_count));
     }
 }
 

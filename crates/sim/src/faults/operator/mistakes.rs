@@ -50,7 +50,7 @@ pub(super) fn lose_disk(world: &mut World, id: MemberId, prng: &mut Prng) {
         _ => truncate_journal(world, id, mistake, draw),
     };
     if is_ready {
-        world.counts.add(Counter::Mistakes, 1);
+        world.counts.add(Counter::StartWithoutData, 1);
         world.server(id).lifecycle = Lifecycle::DataLost;
         world.start(id);
     }

@@ -196,7 +196,7 @@ impl World {
         if matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. }) {
             let (_, members) = self.ledger.committed_members();
             let is_removed = members.has_removed(from);
-            self.counts.add(Counter::RemovedDisturbed, u64::from(is_removed));
+            self.counts.add(Counter::RemovedRequestedVotes, u64::from(is_removed));
         }
         let digest = message.term.0 ^ (message.to.0 << 48);
         let name = message.body.name();
@@ -271,7 +271,10 @@ impl World {
             let ends = (Endpoint::Server(one), Endpoint::Server(other));
             if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {
                 for (at, peer) in [(one, other), (other, one)] {
-                    self.counts.add(Counter::Silences, u64::from(self.links.is_up(at, peer)));
+                    self.counts.add(
+                        Counter::UnresponsivePeerDetected,
+                        u64::from(self.links.is_up(at, peer)),
+                    );
                     self.send_link_notice(at, peer, NodeIn::Silent(peer), LANE_DELAY);
                 }
             }

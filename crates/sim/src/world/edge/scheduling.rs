@@ -176,7 +176,7 @@ impl World {
             it.queued.remove(&ticket);
             it.in_flight.insert(ticket, permit);
             let is_held_back = it.scheduler.is_low_latency();
-            self.counts.add_if(Counter::HeldBack, is_held_back);
+            self.counts.add_if(Counter::HeavyClientThrottled, is_held_back);
             self.publish(&Notice::Scheduler(id, now, SchedulerEvent::Started(ticket)));
             self.trace_server(id, "schedule", ticket.0, || format!("starts ticket {ticket}"));
             self.deliver_request(id, ticket, request);

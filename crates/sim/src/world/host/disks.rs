@@ -121,7 +121,7 @@ impl World {
                 server.has_damaged_log = false;
                 server.has_damaged_table = false;
                 server.damaged_revisions = Some(BTreeSet::new());
-                self.counts.add(Counter::Healed, 1);
+                self.counts.add(Counter::DamageRepaired, 1);
             }
         }
     }

@@ -33,7 +33,7 @@ impl World {
             Fatal::Removed { .. } => self.on_removed(id),
             Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. } => {
                 if self.servers[&id].lifecycle == Lifecycle::DataLost {
-                    self.counts.add(Counter::MistakesTold, 1);
+                    self.counts.add(Counter::ReplacedDiskDetected, 1);
                     self.discard(id, Lifecycle::Destroyed);
                 } else {
                     self.lose_volume(id);
@@ -43,7 +43,7 @@ impl World {
             | Fatal::Table(TableError::Damage(Damage::Lost { .. }))
                 if self.servers[&id].is_damaged =>
             {
-                self.counts.add(Counter::DamageMet, 1);
+                self.counts.add(Counter::ExitOnDamage, 1);
                 self.kill(id);
                 self.restart_after(RESTART_MIN, id);
             }
@@ -70,7 +70,7 @@ impl World {
             ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. })
         );
         if server.lifecycle == Lifecycle::DataLost {
-            self.counts.add(Counter::MistakesFound, u64::from(has_lost_end));
+            self.counts.add(Counter::LostJournalDetected, u64::from(has_lost_end));
             self.server(id).lifecycle = Lifecycle::Destroyed;
         } else if has_lost_end {
             // The operator puts the intact file back meanwhile.
@@ -91,7 +91,7 @@ impl World {
         } else {
             // A misdirected read has temporarily hidden damage from recovery. The next recovery
             // must detect it.
-            self.counts.add(Counter::DamageMet, 1);
+            self.counts.add(Counter::ExitOnDamage, 1);
             self.restart_after(RESTART_MIN, id);
         }
     }

@@ -151,7 +151,7 @@ impl World {
             self.end_flight_turn(id, &outputs);
         }
         let Some(cost) = cost else {
-            self.counts.add(Counter::FuseBlown, 1);
+            self.counts.add(Counter::CrashDuringWrite, 1);
             return self.end_inside_write(id);
         };
         self.record_step_causes(id, lane, cost);

@@ -72,7 +72,7 @@ impl World {
             return;
         }
         self.counts.add(
-            Counter::ForsakenStarts,
+            Counter::StartAfterFailedSync,
             u64::from(self.servers[&id].disk.has_falsely_clean_pages()),
         );
         let now = self.now;
@@ -193,7 +193,7 @@ impl World {
         if !self.prng(Purpose::Exit(id)).chance(1, 3) {
             return self.crash(id);
         }
-        self.counts.add(Counter::KilledInsideWrite, 1);
+        self.counts.add(Counter::KillDuringWrite, 1);
         self.kill(id);
         let pause = self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 5);
         self.restart_after(pause, id);
