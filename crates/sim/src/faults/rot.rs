@@ -224,24 +224,25 @@ fn truncate_journal(world: &mut World, id: MemberId, draw: u64) -> Result<(), &'
     let mut prng = Prng::new(draw);
     let mut paths = segments(&disk);
     let newest = paths.pop();
-    let older = prng.pick(&paths).filter(|_| may_lose_entries && prng.chance(1, 2)).cloned();
-    let is_newest = older.is_none();
-    let intact = older.or(newest).and_then(|path| truncate(&disk, &path, &mut prng));
+    let older = prng.pick(&paths).cloned();
+    let is_older = older.is_some() && may_lose_entries && prng.chance(1, 2);
+    let path = if is_older { older } else { newest };
+    let intact = path.and_then(|path| truncate(&disk, &path, &mut prng));
     let Some(intact) = intact else {
         world.start(id);
         return Err("only restarted the server: its journal has no sector");
     };
     world.counts.add(Counter::JournalTruncated, 1);
-    if is_newest {
-        world.server(id).has_truncated_journal = true;
-        world.start(id);
-        world.server(id).has_truncated_journal = false;
-        if !world.servers[&id].is_up() {
-            world.servers[&id].disk.put_back(intact);
-        }
-    } else {
+    if is_older {
         record_damage(world.server(id), Part::Journal, false);
         world.start(id);
+        return Ok(());
+    }
+    world.server(id).has_truncated_journal = true;
+    world.start(id);
+    world.server(id).has_truncated_journal = false;
+    if !world.servers[&id].is_up() {
+        world.servers[&id].disk.put_back(intact);
     }
     Ok(())
 }

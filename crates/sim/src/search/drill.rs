@@ -51,11 +51,12 @@ const DRAWN_KEYWORDS: &[&str] = &[
     Draw::SIZES.keyword,
 ];
 
-/// The second faults of every subject.
-const SECOND_FAULTS: [&str; 9] = [
+/// The second faults of every subject. `SEED` stands for a random number.
+const SECOND_FAULTS: [&str; 10] = [
     "crash it then 0.1s restart it",
     "kill it then 0.05s restart it then 0.1s crash it then 0.05s restart it",
     "fuse it 3 then 0.6s restart it",
+    "truncate-journal it SEED",
     "crash leader then 0.5s restart all",
     "disconnect it then 0.02s reconnect it",
     "isolate it then 1.6s heal",
@@ -192,6 +193,7 @@ impl Drill {
                 _ => self.subject_faults,
             };
             let Some(faults) = self.prng.pick(choices) else { continue };
+            let faults = faults.replace("SEED", &self.prng.next_u64().to_string());
             let delay_max = ELECTION_TIMEOUT / self.prng.one_of(&[2, 8, 32]);
             let delay = seconds(self.prng.duration(Duration::ZERO, delay_max));
             self.draft.add_line(&format!("on prolong {number} {delay} {faults}"));

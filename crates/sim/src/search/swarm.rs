@@ -37,16 +37,17 @@ const THEMES: [(&[FaultKind], u64); 11] = [
     (&[K::Pause, K::Suspend, K::Jump, K::Drift, K::Usurp, K::StaleLeader], 2),
     (&[K::Slow, K::Stall, K::SyncError, K::FalseClean, K::WriteError, K::Full, K::NearlyFull], 2),
     (&[K::Rot, K::Misdirect, K::Misread, K::LostWrite, K::ReadError, K::ColdRot], 3),
-    (&[K::TruncateJournal], 1),
     (&[K::Members, K::Regrow, K::Transfer, K::Replace, K::Upgrade], 3),
     (&[K::Wipe], 1),
+    (&[K::TruncateJournal], 1),
     (&[K::ColdRot], 1),
     (&[K::ClientCut, K::ClientCrash, K::ClientPause], 1),
 ];
 
 /// The faults that end a process with a power loss. Most runs have one, because a restart exposes
 /// whatever the other faults have left on the disk.
-const POWER_LOSSES: [FaultKind; 5] = [K::Crash, K::Crash, K::Fuse, K::Ambush, K::Power];
+const POWER_LOSSES: [FaultKind; 6] =
+    [K::Crash, K::Crash, K::Fuse, K::Ambush, K::Power, K::TruncateJournal];
 
 /// The faults in which operators change the membership.
 const OPERATOR_CHANGES: [FaultKind; 3] = [K::Members, K::Regrow, K::Replace];

@@ -3,6 +3,7 @@
 mod coordinator;
 mod fairness;
 mod grammar;
+mod journals;
 mod live;
 mod notes;
 #[path = "../support/plans.rs"]

@@ -65,7 +65,7 @@ impl Observer for SetAside {
                 let current = Reports { has_free_pages, ..Reports::default() };
                 self.processes.insert(id, Process { current, ..Process::default() });
             }
-            Notice::Ended(id) => _ = self.processes.remove(&id),
+            Notice::Ended(id) => drop(self.processes.remove(&id)),
             Notice::SpaceReport(id, report) => {
                 let Some(Process { current, .. }) = self.processes.get_mut(&id) else { return };
                 match *report {

@@ -123,7 +123,9 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
 pub(crate) fn interrupt_log_repairs(draft: &mut Draft, prng: &mut Prng) {
     for number in 1..=prng.one_of(&[0, 2, 8]) {
         let clause = draw_clause(draft, &format!("loss {number}"), REPAIR_INTERRUPTIONS, prng);
-        if let Some(clause) = clause.filter(|_| prng.chance(2, 3)) {
+        if let Some(clause) = clause
+            && prng.chance(2, 3)
+        {
             draft.add_line(&clause);
         }
     }

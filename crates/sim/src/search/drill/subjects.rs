@@ -216,7 +216,8 @@ fn damaged_files(drill: &mut Drill) {
 fn damaged_journals(drill: &mut Drill) {
     let config = &mut drill.draft.config;
     config.checkpoint_interval = ms(5_000);
-    config.segment_size_bytes = 8 << 10;
+    // Only the first segment starts small and grows.
+    config.segment_size_bytes = drill.prng.one_of(&[8 << 10, 8 << 10, 1 << 20]);
     // Small Appends let a fault interrupt a repair that has begun.
     config.append_bytes = Some(200);
     config.appends_in_flight = drill.prng.one_of(&[Some(4), None]);
