@@ -49,12 +49,12 @@ impl Link<'_> {
 
 fn number(name: &str, text: &str, min: u64, max: u64) -> Result<u64, String> {
     let number = text.parse().ok().filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| format!("{name} must be a number from {min} to {max}, not {text:?}"))
+    number.ok_or_else(|| format!("{name} must be a number from {min} to {max}, not `{text}`"))
 }
 
 fn parse_faults(text: &str, servers: u64) -> Result<Vec<TimedFault>, String> {
     if let Some(line) = text.lines().find(|line| !line.starts_with("at ")) {
-        return Err(format!("a fault must have the form `at TIME FAULT`, not {line:?}"));
+        return Err(format!("a fault must have the form `at TIME FAULT`, not `{line}`"));
     }
     let plan = format!("{text}\nset servers {servers}\nset first-phase {SECONDS}s");
     let scenario: Scenario = plan.parse().map_err(|error| format!("faults, {error}"))?;
