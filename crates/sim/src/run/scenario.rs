@@ -215,11 +215,17 @@ fn read_size(config: &mut ClusterConfig, arguments: &[&str]) -> Result<(), Strin
 fn read_policy(config: &mut ClusterConfig, arguments: &[&str]) -> Result<(), String> {
     let invalid = || "invalid policy".to_owned();
     let retention = match *arguments {
-        [name] => return config.set(name, "yes").map_err(|_| invalid()),
+        [name] if is_policy(name) => return config.set(name, "yes"),
         ["retain-time", word] => Retention::Time(Duration::from_nanos(parse_time(word)?)),
         ["retain-revisions", word] => Retention::Revisions(word.parse().map_err(|_| invalid())?),
         _ => return Err(invalid()),
     };
     config.retention = Some(retention);
     Ok(())
+}
+
+/// Whether `policy NAME` is one of the forms of a plan.
+fn is_policy(name: &str) -> bool {
+    let mut choices = Plan::forms().into_iter().filter_map(|form| form.strip_prefix("policy "));
+    choices.any(|names| names.split('|').any(|it| it == name))
 }

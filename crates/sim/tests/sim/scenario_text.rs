@@ -197,7 +197,7 @@ fn size_and_policy_lines_are_settings() {
         assert_eq!(scenario.to_string(), text);
         assert_eq!(text.parse(), Ok(scenario));
     }
-    for line in ["size servers 3", "size txn-ops 2", "set txn-ops 501", "policy servers", "policy"]
+    for line in ["size servers 3", "size txn-ops 2", "set txn-ops 501", "policy accounts", "policy"]
     {
         assert!(line.parse::<Scenario>().is_err(), "{line}");
     }
