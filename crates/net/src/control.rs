@@ -1,9 +1,9 @@
 //! Injects faults into a running `kvraft cluster` from another process.
 //!
 //! The cluster listens on a Unix socket that is named after its base port. On Linux the name is
-//! abstract, so it needs no cleanup; elsewhere it is a file in the temporary directory. A request is
-//! one fault in plan syntax, or empty for the status, and the response is JSON. The request [`STOP_REQUEST`]
-//! has no response: its connection closes when the cluster's process ends.
+//! abstract, so it needs no cleanup; elsewhere it is a file in the temporary directory. A request
+//! is one fault in plan syntax, or empty for the status, and the response is JSON. The request
+//! [`STOP_REQUEST`] has no response: its connection closes when the cluster's process ends.
 //!
 //! Invariant: both ends reject a process of another user.
 

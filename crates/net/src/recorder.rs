@@ -1,9 +1,9 @@
 //! Sends a node's trace records to the tracing server, and attaches trace tokens to coordinator
 //! messages.
 //!
-//! This is a separate crate because servers, coordinators and clients all record traces, and
-//! clients do not depend on server code. They decide what to record. This crate provides the vector
-//! clock, the buffer and the connection.
+//! Servers, coordinators and clients all record traces, and each decides what to record. This
+//! module provides the vector clock, the buffer and the connection. It is outside the server's
+//! crate, because clients do not depend on server code.
 //!
 //! Invariants:
 //! - recording never waits for the tracing server. Records go into a bounded buffer, and any that

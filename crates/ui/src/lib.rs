@@ -1,5 +1,5 @@
 //! The page of `kvraft ui`: the members, load and keys of a running kvraft or etcd cluster.
-//! `kvraft status` prints the same findings, from [`health`].
+//! `kvraft status` and the page both report the problems that [`health`] finds.
 //!
 //! The page polls a JSON API, which this crate serves on loopback and answers through the client
 //! library. The API is private to the page, and may change with it.
