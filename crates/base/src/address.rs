@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// The parts of an address. Any text has them, so each caller validates those that it needs.
+/// The parts of an address. Parsing never fails, so each caller validates the parts that it needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Address<'a> {
     /// The text before `://`, or before the colon in etcd's short form `unix:PATH`.

@@ -27,8 +27,8 @@ pub struct Bootstrap {
     has_tried_restore: bool,
     /// Credentials for joining a cluster.
     pub login: Login,
-    /// The further options. Initially they are those of the [`ConfigFile`], so change them in
-    /// place. A start fails if one of those is back at its default.
+    /// The further options, initially those of the [`ConfigFile`]. Change them in place: a start
+    /// fails if an option that the file sets has been reset to its default.
     pub options: ServerOptions,
 }
 
@@ -58,7 +58,7 @@ impl Bootstrap {
         let mut file = self.settings()?;
         let data_dir = &self.file.data_dir;
         let is_new = matches!(read_identity(data_dir), Ok(None)) && !holds_etcd_data(data_dir);
-        // Such a server founds a cluster only if all the listed members are empty.
+        // With `auto-rejoin`, a server founds a cluster only if all the listed members are empty.
         let asks_peers = file.auto_rejoin && file.members.len() > 1;
         let mut continues_join = false;
         if is_new && file.join.is_empty() && !asks_peers {
@@ -133,7 +133,7 @@ impl Bootstrap {
         Ok(Running { server, starter })
     }
 
-    /// The given settings, with the program's options.
+    /// The given settings, with the options as the embedding program has changed them.
     fn settings(&self) -> Result<ConfigFile, Error> {
         if let Some(key) = self.options.first_reset_key(&self.file.options) {
             return Err(Error::Settings(anyhow!(
@@ -144,8 +144,8 @@ impl Bootstrap {
         Ok(ConfigFile { options: self.options.clone(), ..self.file.clone() })
     }
 
-    /// The starter with which a server restores even if it has `join`. Initial members get that
-    /// setting after their first start, so that they never found an empty cluster.
+    /// Returns the starter for a restore, which ignores `join`. Operators add `join` to initial
+    /// members after the first start, to prevent them from founding an empty cluster.
     fn initial_member(&self) -> Result<Starter, Error> {
         let file = ConfigFile { join: Vec::new(), ..self.settings()? };
         Ok(Resolved::new(file, &self.flags)?.starter())

@@ -108,7 +108,7 @@ impl Resolved {
         }
         config.validate()?;
         let resolved = Self { config, origin, file, flags: flags.clone(), continues_join: false };
-        // No option can lift a refusal of `auto-rejoin`, so report it before a program sets them.
+        // Report a refusal of `auto-rejoin` now: no option that a program sets later can lift it.
         let plan = resolved.plan();
         if plan.with.contains(&Fact::AutoRejoin) {
             resolved.check_refusal(plan)?;

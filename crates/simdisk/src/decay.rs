@@ -1,5 +1,5 @@
-//! Silent and latent disk faults: bit flips, lost or misdirected writes, truncated files, unreadable
-//! sectors and misdirected reads.
+//! Silent and latent disk faults: bit flips, lost or misdirected writes, truncated files,
+//! unreadable sectors and misdirected reads.
 //!
 //! These faults affect durable data. They are injected while the server is down, because a running
 //! process would read from the page cache and not see them. The simulator restricts them so that
@@ -38,8 +38,8 @@ impl SimDisk {
         self.change(path, |image| image.lose_write(sector_of(offset)))
     }
 
-    /// Truncation: durably removes the sector at `offset` and all later ones. Returns `None` if there
-    /// is no such sector.
+    /// Truncation: durably removes the sector at `offset` and all later ones. Returns `None` if
+    /// there is no such sector.
     pub fn truncate(&self, path: &str, offset: u64) -> Option<IntactFile> {
         let image = lock(&self.state).image(path)?.clone();
         self.change(path, |image| image.truncate(sector_of(offset)))

@@ -19,7 +19,8 @@ extern "C" {
 #[cfg_attr(target_arch = "wasm32", wasm_bindgen)]
 pub struct Simulator(Session);
 
-/// The two messages of a [`kvraft_sim::live::Response`]. That name would hide a global in JavaScript.
+/// The two messages of a [`kvraft_sim::live::Response`]. The name `Response` would hide a global
+/// in JavaScript.
 #[cfg_attr(target_arch = "wasm32", wasm_bindgen(getter_with_clone))]
 pub struct Messages {
     pub status: String,

@@ -134,12 +134,12 @@ impl Translation {
     fn tcp(&mut self, label: &str, all: &[Url], has_tls: bool) -> Vec<SocketAddr> {
         let chosen = all.iter().filter(|url| !url.is_unix && url.has_tls == has_tls);
         let resolve = |url: &Url| parse_listen_address(&url.address).context(label.to_owned());
-        // Omitting an invalid address would add the misleading problem that there is none.
+        // A placeholder replaces an invalid address, so that it is not also reported as missing.
         let stand_in = SocketAddr::from(([127, 0, 0, 1], 0));
         chosen.map(|url| self.record(resolve(url)).unwrap_or(stand_in)).collect()
     }
 
-    /// Takes the advertised URLs in `name`, and separates them by commas. With `uses_own_scheme`,
+    /// Consumes the flag `name`, and returns its URLs, separated by commas. With `uses_own_scheme`,
     /// TCP addresses have no scheme, so that the server's TLS settings decide it.
     fn advertised(&mut self, name: &str, uses_own_scheme: bool) -> Option<String> {
         let given = self.take_list(name)?;

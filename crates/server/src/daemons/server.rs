@@ -399,7 +399,7 @@ fn open(
     disk_size: DiskSize,
     incarnation: u64,
 ) -> Result<(Replica, RealDisk), StartError> {
-    // The layout is only chosen by now, and formatting deletes files in the chosen folder.
+    // Check the layout now that it is final, because formatting deletes files in its folder.
     layout::check(&config.data_dir, false)?;
     let (real, disk): (_, Box<dyn Disk>) = if config.volatile_disk {
         tracing::warn!("VOLATILE DISK: unsynced data is lost when this process is killed");

@@ -23,7 +23,8 @@ const KIND_AUDIT_BLOCKED: u8 = 0xfa;
 
 pub(crate) const AUDIT_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A call waits for the probe of the load balancer, which an isolated server may not reach.
+/// The timeout for connecting to the load balancer. It is short, because a client's call waits
+/// meanwhile, and an isolated server may not reach the balancer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -80,7 +81,7 @@ impl Redirects {
 }
 
 /// Whether the load balancer at `address` refuses a connection, as a Kubernetes Service does while
-/// no member is ready. Other failures say nothing about the members.
+/// no member is ready. Other failures reveal nothing about the members.
 pub(crate) async fn refuses_connections(address: &str) -> bool {
     let connecting = async { TcpStream::connect(lookup(address).await?.as_slice()).await };
     let result = timeout(PROBE_TIMEOUT, connecting).await;

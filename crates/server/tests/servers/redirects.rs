@@ -348,8 +348,8 @@ async fn is_asked_to_reconnect(config: &ServerConfig) -> bool {
     false
 }
 
-/// Asks a member with a full disk, beside a healthy quorum. Needs real time, because a simulation
-/// reports unlimited free space.
+/// Whether a member with a full disk asks its client to reconnect while its peers are healthy.
+/// Needs real time, because a simulation reports unlimited free space.
 async fn is_asked_to_reconnect_behind(load_balancer: Option<SocketAddr>) -> bool {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);

@@ -247,7 +247,8 @@ fn truncate_journal(world: &mut World, id: MemberId, draw: u64) -> Result<(), &'
     Ok(())
 }
 
-/// Cuts a file at any sector. Prefers those with data, and the sizes that the file may once have had.
+/// Truncates a file at a random sector. Prefers sectors with data, and multiples of 4 KiB, which
+/// may be earlier sizes of the file.
 fn truncate(disk: &SimDisk, path: &str, prng: &mut Prng) -> Option<IntactFile> {
     let contents = disk.contents(path);
     let used_bytes = contents.iter().rposition(|byte| *byte != 0)? + 1;

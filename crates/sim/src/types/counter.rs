@@ -4,7 +4,8 @@
 use std::fmt;
 
 /// Declares the counters. Each row has a label for reports. The label is also the counter's name,
-/// which is a key of the JSON report. To reword a released label, keep its name after `key`.
+/// which is a key of the JSON report. To reword a released label, add the old one after `key`,
+/// so that the name stays the same.
 macro_rules! counters {
     ($($(#[$doc:meta])* $counter:ident: $label:literal $(, key $key:literal)?;)*) => {
         /// A coverage counter.

@@ -109,8 +109,9 @@ impl Draft {
         }
     }
 
-    /// Enables all shipped policies in seven of eight runs, and a random half in the others. Servers
-    /// have auto-compaction and the options off by default, so fewer runs have those.
+    /// Enables all shipped policies in seven of eight runs, and a random half in the others.
+    /// Fewer runs get auto-compaction, `replicate-reads` or `coord-chooses-leader`, because those
+    /// are off by default.
     pub(crate) fn draw_policies(&mut self, seed: u64) {
         let mut prng = Prng::new(seed).fork("policies");
         let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000, 3_000, 3_000])));

@@ -1,8 +1,8 @@
 //! The settings of a run, such as `set network-loss 20000`. Each is declared by one row.
 //!
-//! The last rows are *sizes*: server options that are constant in production. A small size makes a
-//! few requests cross the boundaries that otherwise take thousands. Its row lists the values that
-//! seeds draw, which also bound the values that a plan may set.
+//! The last rows are *sizes*: server options that are constant in production. With a small size, a
+//! few requests reach a limit that otherwise takes thousands. A size's row lists the values that
+//! seeds draw. A plan may set any value from the smallest to the largest of them.
 //!
 //! Invariant: a configuration is [`ClusterConfig::plain`] plus the settings in its lines. Omitted
 //! settings keep their defaults, so a plan stays valid when new settings are added.

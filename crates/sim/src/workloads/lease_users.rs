@@ -71,7 +71,8 @@ impl LeaseUsers {
         world.later(world.config.election_timeout / 2, Self::maintain);
     }
 
-    /// Sends a keep-alive, or a request for the remaining time. A check judges the leader's verdict.
+    /// Sends a keep-alive, or a request for the remaining time. A separate check verifies the
+    /// leader's decision.
     fn send(&mut self, world: &mut World, server: MemberId) {
         let request = LeaseRequest { lease: self.0.one_of(&LEASES), renew: self.0.chance(3, 4) };
         let call = Call {

@@ -89,8 +89,8 @@ impl Sizes {
         4 * self.write_bytes
     }
 
-    /// The size from which a bulk read bypasses the cache: 2 KiB by default. A smaller value usually
-    /// shares its block with others.
+    /// The size from which a bulk read bypasses the cache: 2 KiB by default. A smaller value
+    /// usually shares its block with others.
     fn direct_bytes_min(self) -> usize {
         self.write_bytes.div_ceil(32)
     }

@@ -7,7 +7,7 @@ use kvraft_base::{Instant, MemberId};
 /// The time for which a peer's report of a blocked audit log is valid.
 const AUDIT_REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(2);
 
-/// The time within which this member's own isolation makes all of its connections time out.
+/// If this member is isolated, all of its connections time out within this time of each other.
 const ISOLATION_SPREAD_MAX: Duration = Duration::from_secs(30);
 
 /// The peers that may be running. A process that ends closes its connections, while a partition
@@ -43,7 +43,8 @@ impl Peers {
         }
     }
 
-    /// False for a peer that fell silent long before another did, which suggests its own failure.
+    /// Whether the peer may be running. A peer that became unreachable long before another one did
+    /// has probably failed, because this member's own isolation would affect both at once.
     #[must_use]
     pub fn may_be_running(&self, now: Instant, id: MemberId) -> bool {
         let last_contact_at = |peer: &Peer| peer.silent_since.unwrap_or(now);

@@ -88,7 +88,8 @@ impl Service {
         if !is_admitted {
             return redirect;
         }
-        // Silent peers may have a quorum or not, and only the load balancer knows which.
+        // Unreachable peers may still form a quorum. If the load balancer refuses connections, no
+        // member is ready, so reconnecting would not help the client.
         if let Some(address) = &self.0.load_balancer
             && refuses_connections(address).await
         {

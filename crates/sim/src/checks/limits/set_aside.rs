@@ -1,8 +1,8 @@
 //! Checks that a leader admits a put only while it could still delete all keys, and reclaim their
 //! space.
 //!
-//! A run that fills its disks shows the consequence only if nothing else absorbs the missing space.
-//! This check fails at the first put that is admitted wrongly.
+//! A wrongly admitted put rarely makes a later deletion fail, because other free space can cover
+//! the shortage. This check therefore fails at the put itself.
 //!
 //! Invariant: `free >= reserve / 2 + needed(keys)` whenever a leader appends a command that writes
 //! values. `free` is the leader's last measurement, and the keys are those of the model.
@@ -22,7 +22,7 @@ use crate::{
 /// A server rounds its two estimates down by up to 16 KiB each.
 const ROUNDING_BYTES: u64 = 32 << 10;
 
-/// With this much free space, the keys of a run cannot matter.
+/// Above this much free space the check is skipped, because no run has keys that need it.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 /// The number of steps in which a report may take effect. An applied index and the estimate for
@@ -33,9 +33,9 @@ const STEP_COUNT: usize = 3;
 #[derive(Clone, Copy, Debug, Default)]
 struct Reports {
     free_bytes: Option<u64>,
-    /// A table with enough free pages needs no space beside its file.
+    /// Whether the table has enough free pages to need no space outside its file.
     has_free_pages: bool,
-    /// A restarted server does not know the size of its keys at once.
+    /// Whether the server has measured all of its keys, which takes time after a restart.
     has_measured_keys: bool,
     applied: Index,
 }
