@@ -52,6 +52,7 @@ impl Machine {
         let mut options = OpenOptions::new(raft.id, cluster);
         options.store.segment_size_bytes = store.segment_size_bytes;
         options.store.record_segment_size_bytes = store.record_segment_size_bytes;
+        options.store.record_buffer_size_bytes = store.record_buffer_size_bytes;
         options.store.retained_size_bytes = store.retained_size_bytes;
         options.store.reserve_size_bytes = 1 << 20;
         options.machine.index = machine.index;
