@@ -90,7 +90,9 @@ impl fmt::Display for Scenario {
             writeln!(f, "rule {rule}")?;
         }
         writeln!(f, "seed {}", self.seed)?;
-        for (name, word, _) in self.config.changes() {
+        let mut changes: Vec<_> = self.config.changes().collect();
+        changes.sort_by_key(|(name, ..)| self.config.uncapped_sizes.contains(name));
+        for (name, word, _) in changes {
             writeln!(f, "set {name} {word}{}", unit_of(name))?;
         }
         write!(f, "{}", self.plan)
@@ -185,7 +187,7 @@ impl Scenario {
             }
             ["check", word] => self.check = Some(Rule::parse_check(word)?),
             ["rule", word] => self.rule = Some(Rule::parse_narrow(word)?),
-            ["set", name, word] => self.config.set(name, word)?,
+            ["set", name, word] => self.config.set_in_order(name, word)?,
             ["size", ref rest @ ..] => {
                 read_size(&mut self.config, rest).map_err(|it| setting_error(&it, "size"))?;
             }
@@ -208,7 +210,7 @@ fn read_size(config: &mut ClusterConfig, arguments: &[&str]) -> Result<(), Strin
     if !names.contains(&name) {
         return Err(format!("no such size: {name}; there are {}", names.join(", ")));
     }
-    config.set(name, word)
+    config.set_in_order(name, word)
 }
 
 /// Parses the arguments of a `policy` line. `policy NAME` means `set NAME yes`.

@@ -218,12 +218,45 @@ impl ClusterConfig {
         self.with_sizes(options)
     }
 
+    /// Like [`Self::set`], for a line of a plan, where `memory-mib` caps only earlier lines.
+    pub(crate) fn set_in_order(&mut self, name: &str, word: &str) -> Result<(), String> {
+        const MEMORY: &str = "memory-mib";
+        if name == MEMORY {
+            self.uncapped_sizes.clear();
+        } else if self.memory_mib.is_some() {
+            let names = Self::SIZES.iter().map(|size| size.name);
+            let mut capped = names.take_while(|size| *size != MEMORY);
+            self.uncapped_sizes.extend(capped.find(|size| *size == name));
+        }
+        self.set(name, word)
+    }
+
     fn with_sizes(&self, mut options: OpenOptions) -> OpenOptions {
-        for size in Self::SIZES {
+        let uncapped = Self::SIZES.iter().filter(|size| self.uncapped_sizes.contains(size.name));
+        for size in Self::SIZES.iter().chain(uncapped) {
             if let Some(value) = (size.get)(self) {
                 (size.apply)(&mut options, value);
             }
         }
         options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_limit_caps_only_the_sizes_on_earlier_lines() {
+        let uncommitted_bytes_max = |lines: [(&str, &str); 2]| {
+            let mut config = ClusterConfig::plain();
+            lines.iter().for_each(|(name, word)| config.set_in_order(name, word).unwrap());
+            let options = config.with_sizes(OpenOptions::new(MemberId(1), ClusterId(1)));
+            options.raft.uncommitted_bytes_max
+        };
+        let memory = ("memory-mib", "64");
+        let size = ("uncommitted-bytes", "33554432");
+        assert_eq!(uncommitted_bytes_max([memory, size]), 32 << 20);
+        assert!(uncommitted_bytes_max([size, memory]) < 32 << 20);
     }
 }

@@ -7,7 +7,7 @@
 //! Invariant: a configuration is [`ClusterConfig::plain`] plus the settings in its lines. Omitted
 //! settings keep their defaults, so a plan stays valid when new settings are added.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use kvraft_raft::LeaseReads;
 use kvraft_replica::{MemoryBudget, SNAPSHOT_CHUNK_BYTES, policy::Retention};
@@ -75,6 +75,8 @@ settings! {
     ClusterConfig {
         /// The number of events kept as text for the report. It does not affect the run.
         trace_line_count: usize = 0,
+        /// The sizes that a plan sets after `memory-mib`, which therefore does not cap them.
+        uncapped_sizes: BTreeSet<&'static str> = BTreeSet::new(),
     }
 
     /// The default configuration: three healthy servers without small limits or delays.
@@ -317,7 +319,7 @@ settings! {
     /// One write to a record segment. The limits for joined reads follow from it.
     "record-buffer-bytes": record_buffer_bytes in [128, 1 << 10, 64 << 10] =>
         |it, size| it.store.record_buffer_size_bytes = size;
-    /// The memory limit. It also caps the sizes above.
+    /// The memory limit. It also caps the sizes above, unless a plan sets them after it.
     "memory-mib": memory_mib in [64, 128, 1_024] =>
         |it, size| it.limit_memory(MemoryBudget::new((size as u64) << 20));
     /// The size from which the events of one revision are deferred.
