@@ -22,10 +22,7 @@ const PRINTERS: &[(&str, &[&str])] = &[
     // Holds parts of several commands, which the tests of `revert` run.
     ("cli/src/data/revert/commands", &[]),
     ("client/", CLIENTS),
-    ("control/", &["cluster"]),
     ("coord/", &["coord"]),
-    ("health/src/local", &["cluster"]),
-    ("health/", &["status", "ui"]),
     ("keyspace/src/revert", &["revert"]),
     ("keyspace/src/usage", &["usage"]),
     ("loadgen/", &["bench"]),
@@ -43,12 +40,15 @@ const PRINTERS: &[(&str, &[&str])] = &[
     ("migrate/src/revert", &["revert"]),
     ("migrate/src/usage", &["usage"]),
     ("migrate/", &["backup"]),
+    ("net/src/control", &["cluster"]),
     ("replica/", SERVERS),
     // Describes and validates settings, in whichever form they were given.
     ("server/src/config", &[]),
     ("server/", SERVERS),
     ("sim/", &["sim"]),
     ("store/", SERVERS),
+    ("ui/src/health/local", &["cluster"]),
+    ("ui/src/health", &["status", "ui"]),
     ("ui/", &["ui"]),
 ];
 
