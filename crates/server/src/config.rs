@@ -38,7 +38,7 @@ mod value;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
-use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
+use kvraft_base::{Address, MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
 use kvraft_net::tls::TlsSettings;
 use kvraft_raft::LeaseReads;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
@@ -232,8 +232,8 @@ pub enum ConfigError {
     /// The tracing server address has no port.
     #[error("tracing-server: expected host:port")]
     TracingServer,
-    /// The address of the load balancer has no port.
-    #[error("load-balancer: expected host:port")]
+    /// The address of the load balancer is not `host:port`.
+    #[error("load-balancer: expected host:port, without a scheme and with a port from 1 to 65535")]
     LoadBalancer,
     /// The flight recorder's ring is too small.
     #[error("flight-recorder: expected off, or at least {}MiB", FLIGHT_RECORDER_MIN >> 20)]
@@ -315,7 +315,7 @@ impl ServerConfig {
         if self.tracing_server.as_deref().is_some_and(lacks_port) {
             return Err(ConfigError::TracingServer);
         }
-        if self.load_balancer.as_deref().is_some_and(lacks_port) {
+        if !self.load_balancer.as_deref().is_none_or(is_host_and_port) {
             return Err(ConfigError::LoadBalancer);
         }
         if !is_identity(&self.tracing_identity()) {
@@ -467,7 +467,15 @@ const LEASE_MARGIN: Duration = Duration::from_millis(1);
 
 /// Whether the port is missing from `address`, which may start with `https://`.
 fn lacks_port(address: &str) -> bool {
-    !address.strip_prefix("https://").unwrap_or(address).contains(':')
+    let Address { scheme, target } = Address::new(address);
+    matches!(scheme, None | Some("https")) && !target.contains(':')
+}
+
+/// Whether `text` is a host and a port that can be dialled, and has no other part of a URL.
+fn is_host_and_port(text: &str) -> bool {
+    let Some((host, port)) = Address::new(text).host_and_port() else { return false };
+    let is_name = !host.is_empty() && !host.contains([':', '@', ' ']);
+    port > 0 && !text.contains('/') && (is_name || text.parse::<SocketAddr>().is_ok())
 }
 
 #[cfg(test)]

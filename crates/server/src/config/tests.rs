@@ -35,6 +35,20 @@ fn read(text: &str) -> Result<ServerConfig, ConfigError> {
 }
 
 #[test]
+fn load_balancer_must_be_a_host_and_a_port() {
+    let read_with = |address| read(&format!("load-balancer = '{address}'\n{SMALLEST}"));
+    for address in ["kvraft.default.svc:2379", "10.0.0.1:1", "[fd00::1]:65535"] {
+        assert_eq!(read_with(address).unwrap().load_balancer.as_deref(), Some(address));
+    }
+    let urls = ["http://h:1", "https://h:1", "unix:socket", "h:1/", "user@h:1"];
+    let wrong_ports = ["h", "h:", "h:abc", "h:0", "h:65536", "fd00::1", "[fd00::1]"];
+    for address in urls.into_iter().chain(wrong_ports).chain([":1", "h :1"]) {
+        let error = read_with(address).unwrap_err().to_string();
+        assert!(error.contains("load-balancer: expected host:port"), "{address}: {error}");
+    }
+}
+
+#[test]
 fn smallest_file_has_the_documented_defaults() {
     let config = read(SMALLEST).unwrap();
     assert_eq!(config.heartbeat_interval, Duration::from_millis(100));

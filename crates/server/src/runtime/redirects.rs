@@ -4,7 +4,7 @@
 //! While its audit log rejects requests, a server sends its peers a frame that consists of
 //! [`KIND_AUDIT_BLOCKED`]. A build that does not know the frame drops it, and counts as unblocked.
 
-use std::{io::ErrorKind, time::Duration};
+use std::{io::ErrorKind, sync::Once, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId};
@@ -82,8 +82,22 @@ impl Redirects {
 
 /// Whether the load balancer at `address` refuses a connection, as a Kubernetes Service does while
 /// no member is ready. Other failures reveal nothing about the members.
+///
+/// A wrong address fails in the same ways, so the first failure in this process is logged.
 pub(crate) async fn refuses_connections(address: &str) -> bool {
+    static WARNING: Once = Once::new();
+
     let connecting = async { TcpStream::connect(lookup(address).await?.as_slice()).await };
-    let result = timeout(PROBE_TIMEOUT, connecting).await;
-    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    let error = match timeout(PROBE_TIMEOUT, connecting).await {
+        Ok(Ok(_)) => return false,
+        Ok(Err(error)) => error,
+        Err(_) => ErrorKind::TimedOut.into(),
+    };
+    WARNING.call_once(|| {
+        tracing::warn!(
+            %address, %error,
+            "cannot connect to the load balancer; if the cluster has a quorum, check `load-balancer`"
+        );
+    });
+    error.kind() == ErrorKind::ConnectionRefused
 }
