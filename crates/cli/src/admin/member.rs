@@ -238,9 +238,12 @@ fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
         return given;
     }
     let urls = members.iter().filter_map(|member| member.client_ur_ls.first());
-    let urls: Vec<String> =
-        urls.map(|url| url.strip_prefix("http://").unwrap_or(url).to_owned()).collect();
-    if urls.is_empty() { given } else { urls }
+    let endpoints = urls.map(|url| match Address::new(url) {
+        Address { scheme: Some("http"), target } => target.to_owned(),
+        _ => url.clone(),
+    });
+    let endpoints: Vec<String> = endpoints.collect();
+    if endpoints.is_empty() { given } else { endpoints }
 }
 
 /// Parses a peer address, which may be the URL of a Unix socket.

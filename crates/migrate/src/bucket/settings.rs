@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_base::Address;
 use object_store::{
     Certificate, ClientOptions, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, Checksum},
@@ -87,12 +88,12 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
     let mut options = ClientOptions::new().with_timeout_disabled();
     if let Some((name, url)) = ENDPOINT_VARIABLES.iter().find_map(|it| variables.get_key_value(*it))
     {
-        let is_http = url.starts_with("http://");
-        let is_valid = (is_http || url.starts_with("https://"))
+        let scheme = Address::new(url).scheme;
+        let is_valid = matches!(scheme, Some("http" | "https"))
             && Url::parse(url).is_ok()
             && url.parse::<tonic::transport::Uri>().is_ok();
         ensure!(is_valid, "{name} must be a URL such as https://s3.example.com, not {url:?}");
-        options = options.with_allow_http(is_http);
+        options = options.with_allow_http(scheme == Some("http"));
     }
     let ca_file = variables.get("AWS_CA_BUNDLE");
     if let Some(path) = ca_file {

@@ -5,7 +5,7 @@
 
 use std::{io, time::Duration};
 
-use crate::tls::{Connector, Stream, TlsSettings};
+use kvraft_base::Address;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{
@@ -15,7 +15,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::recorder::wire::invalid_data;
+use crate::{
+    recorder::wire::invalid_data,
+    tls::{Connector, Stream, TlsSettings},
+};
 
 /// The timeout for connecting to one address. It excludes the name lookup, which only the resolver
 /// limits.
@@ -30,13 +33,15 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// When the address is unreachable, connecting takes over 5 s, or either certificate is invalid.
 pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
-    let secure = address.strip_prefix("https://");
-    let address = secure.unwrap_or(address);
+    let (address, has_tls) = match Address::new(address) {
+        Address { scheme: Some("https"), target } => (target, true),
+        _ => (address, false),
+    };
     let stream = connect_tcp(address).await?;
     stream.set_nodelay(true)?;
     let probes = TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL);
     SockRef::from(&stream).set_tcp_keepalive(&probes.with_interval(KEEP_ALIVE_INTERVAL))?;
-    if secure.is_none() {
+    if !has_tls {
         return Ok(Stream::open(stream));
     }
     // Create a connector for each connection, so that renewed certificates take effect.

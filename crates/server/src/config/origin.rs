@@ -1,5 +1,6 @@
 //! Parses the origins in the setting `cors`.
 
+use kvraft_base::Address;
 use tonic::codegen::http::Uri;
 
 use super::ConfigError;
@@ -15,17 +16,18 @@ pub(crate) fn normalize_origin(entry: &str) -> Result<String, ConfigError> {
     }
     let lower = entry.to_ascii_lowercase();
     let origin = lower.strip_suffix('/').unwrap_or(&lower);
-    let has_only_host = |(_, host): (&str, &str)| !host.contains(['/', '?', '#', '@']);
-    if origin.parse::<Uri>().is_err() || !origin.split_once("://").is_some_and(has_only_host) {
+    let address = Address::new(origin);
+    let has_only_host = origin.contains("://") && !address.target.contains(['/', '?', '#', '@']);
+    if origin.parse::<Uri>().is_err() || !has_only_host {
         let why = format!(
             "{entry:?} is not an origin: write SCHEME://HOST or SCHEME://HOST:PORT without a \
              path, as in https://app.example.org"
         );
         return Err(ConfigError::of("cors", &why));
     }
-    let without_port = match origin.split_once("://") {
-        Some(("http", _)) => origin.strip_suffix(":80"),
-        Some(("https", _)) => origin.strip_suffix(":443"),
+    let without_port = match address.scheme {
+        Some("http") => origin.strip_suffix(":80"),
+        Some("https") => origin.strip_suffix(":443"),
         _ => None,
     };
     Ok(without_port.unwrap_or(origin).to_owned())

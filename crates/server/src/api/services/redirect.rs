@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::Instant;
+use kvraft_base::{Address, Instant};
 use kvraft_replica::{
     Unavailability,
     policy::{
@@ -47,7 +47,7 @@ impl Service {
             return CallId::of_stream(account.connection, path, deadline);
         };
         // A new connection has another port.
-        let host = account.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let host = Address::new(&account.address).host_and_port().map_or("", |(host, _)| host);
         CallId::of_request(host, path, message, deadline)
     }
 
