@@ -36,12 +36,13 @@ impl Bootstrap {
     /// Validates the settings.
     ///
     /// # Errors
-    /// As [`Self::resolve`].
+    /// [`Error::Settings`], or [`Error::DataDir`] if ids are needed from an unreadable directory.
     pub fn new(file: ConfigFile) -> Result<Self, Error> {
         Self::with_flags(file, Flags::default())
     }
 
     /// As [`Self::new`], for settings to which command-line flags have been applied.
+    #[doc(hidden)]
     pub fn with_flags(file: ConfigFile, flags: Flags) -> Result<Self, Error> {
         let options = file.options.clone();
         let login = Login::default();
@@ -54,6 +55,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// [`Error::Settings`], or [`Error::DataDir`] if ids are needed from an unreadable directory.
+    #[doc(hidden)]
     pub fn resolve(&self) -> Result<Resolved, Error> {
         let mut file = self.settings()?;
         let data_dir = &self.file.data_dir;
@@ -70,6 +72,7 @@ impl Bootstrap {
 
     /// Runs the checks of a start, as `--check-config` does, and returns what the start would do.
     /// It changes nothing, contacts no server, and reads neither the stored data nor a backup.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<&'static StartPlan, Error> {
         let resolved = self.resolve()?;
         check_files(&resolved.config)?;
@@ -116,6 +119,7 @@ impl Bootstrap {
     }
 
     /// As [`Self::start`], on ports that `reserved` keeps free until the server has its ids.
+    #[doc(hidden)]
     pub async fn start_on(self, reserved: Vec<TcpListener>) -> Result<Running, Error> {
         let resolved = self.resolve()?;
         let plan = resolved.checked_plan()?;

@@ -15,6 +15,9 @@
 //! The same settings restart the server later. [`Bootstrap::options`] changes the further
 //! options. Progress is logged with `tracing`.
 //!
+//! Items that are hidden from this documentation serve kvraft's other crates, and may change in any
+//! release.
+//!
 //! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
 //! any configured identity must match it, unless `auto-rejoin` has replaced the configured member.
 
@@ -22,9 +25,11 @@
 
 mod advertise;
 mod check;
+#[doc(hidden)]
 pub mod data_dir;
 mod driver;
 mod error;
+#[doc(hidden)]
 pub mod etcd_args;
 mod identity;
 mod join;
@@ -35,6 +40,10 @@ mod settings;
 pub use driver::{Bootstrap, Running};
 pub use error::Error;
 pub use join::Login;
-pub use members::{new_cluster_id, parse_id, parse_member};
-pub use plan::StartPlan;
-pub use settings::{Flags, Origin, Resolved};
+
+#[doc(hidden)]
+pub use self::{
+    members::{new_cluster_id, parse_id, parse_member},
+    plan::StartPlan,
+    settings::{Flags, Origin, Resolved},
+};

@@ -1,7 +1,10 @@
 //! The server's IO layer, built on tokio: gRPC, peers, threads, disks, configuration, logs.
 //!
 //! The crates below this one use no clocks, sockets, threads or files. This crate supplies them to
-//! a server's state machines, which are called lanes. [`Starter`] starts a server.
+//! a server's state machines, which are called lanes.
+//!
+//! The crate `kvraft-bootstrap` starts a [`Server`] from a [`ConfigFile`]. Items that are hidden
+//! from this documentation serve kvraft's other crates, and may change in any release.
 //!
 //! Invariants:
 //! - a lane's decisions depend only on its inputs;
@@ -21,43 +24,54 @@ mod os;
 mod peers;
 mod runtime;
 
-pub use api::transport::connections::CLIENT_STREAMS_MAX;
-pub use api::transport::web_guard::{AllowedOrigin, Forbidden, WebGuard};
-pub use config::{
-    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, FilePath, IdSalt,
-    JoinInfo, JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry,
-    MetricsDetail, Retention, RetentionError, ServerConfig, ServerOptions, Setting, SettingGroup,
-    SettingKind, UnitError, UnixUrl, derived_id, describe_listen, group_members,
-    parse_listen_address, parse_size, parse_time, read_settings,
-};
-pub use daemons::collector::{Collector, CollectorConfig, CollectorError, CollectorOptions};
-pub use daemons::coord::{CoordConfig, CoordError, CoordServer, Joined, join_coordinator};
-pub use daemons::preflight::{check_files, check_identity, check_machine};
-pub use daemons::server::{Server, check_layout, check_tls, is_data_directory, read_identity};
-pub use daemons::startup::{
-    AdmissionError, BackupReader, FOUNDING_WARNING, Restart, RestoreJob, Starter,
-    choose_start_revision,
-};
-pub use disk::layout::holds_etcd_data;
-pub use disk::old_data::REPLACED_DIRECTORY;
-pub use disk::pending_join::PendingJoin;
-pub use disk::staged_restore::RESTORE_DIRECTORY;
-pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
+pub use config::{ConfigError, ConfigFile, FilePath, LogError, LogFormat, ServerOptions};
+pub use daemons::coord::CoordError;
+pub use daemons::server::Server;
+pub use daemons::startup::{BackupReader, RestoreJob};
 pub use kvraft_net::tls::{TlsError, TlsSettings};
-pub use observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered, start_logs};
-pub use os::contain::is_panic_contained;
-pub use os::exit::set_exit_hook;
+pub use observe::logs::start_logs;
 pub use os::memory::{set_memory_release_hook, use_small_pages};
 pub use os::open_files::raise_open_files_limit;
-pub use os::output::{Output, flush_output, stderr, stdout};
-pub use os::random_u64;
-pub use peers::{
-    ConnectionKind, Introduction, LeaseTerms, PeerConfig, PeerCounts, PeerError, PeerEvent,
-    PeerNet, PeerTls, Peers, SendError, ask_directories, ask_members, probe_peer,
-};
-pub use runtime::edge::FatalHandler;
-pub use runtime::flight::{flight_file_name, flight_files, flush_flight_recorders};
 pub use runtime::start_error::StartError;
 
+#[doc(hidden)]
+pub use self::{
+    api::transport::{
+        connections::CLIENT_STREAMS_MAX,
+        web_guard::{AllowedOrigin, Forbidden, WebGuard},
+    },
+    config::{
+        AddressError, AuthToken, AuthTokenError, Fallback, IdSalt, JoinInfo, JwtSettings,
+        LISTEN_OFF, Limits, MemberConfig, MemberEntry, MetricsDetail, Retention, RetentionError,
+        ServerConfig, Setting, SettingGroup, SettingKind, UnitError, UnixUrl, derived_id,
+        describe_listen, group_members, parse_listen_address, parse_size, parse_time,
+        read_settings,
+    },
+    daemons::{
+        collector::{Collector, CollectorConfig, CollectorError, CollectorOptions},
+        coord::{CoordConfig, CoordServer, Joined, join_coordinator},
+        preflight::{check_files, check_identity, check_machine},
+        server::{check_layout, is_data_directory, read_identity},
+        startup::{AdmissionError, FOUNDING_WARNING, Restart, Starter, choose_start_revision},
+    },
+    disk::{
+        FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file, layout::holds_etcd_data,
+        old_data::REPLACED_DIRECTORY, pending_join::PendingJoin, staged_restore::RESTORE_DIRECTORY,
+    },
+    observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered},
+    os::{
+        contain::is_panic_contained,
+        exit::set_exit_hook,
+        output::{Output, flush_output, stderr, stdout},
+        random_u64,
+    },
+    peers::{Introduction, ask_directories, ask_members, probe_peer},
+    runtime::{
+        edge::FatalHandler,
+        flight::{flight_file_name, flight_files, flush_flight_recorders},
+    },
+};
+
 /// The version of etcd whose API is served.
+#[doc(hidden)]
 pub const ETCD_VERSION: &str = api::services::ETCD_VERSION;

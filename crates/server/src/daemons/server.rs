@@ -101,6 +101,7 @@ impl Server {
     ///
     /// # Errors
     /// [`StartError`].
+    #[doc(hidden)]
     pub async fn start(
         config: ServerConfig,
         on_fatal: Option<FatalHandler>,
@@ -158,10 +159,7 @@ impl Server {
         let driver = start_driver(replica, &config, &folder, incarnation, &edge)?;
         let events =
             PeerEvents::new(&driver, Arc::clone(&ports.tokens), &edge, identity, options, token);
-        if let Err(error) = start_peers(&config, incarnation, peers, tls.peers, events, &edge) {
-            driver.stop();
-            return Err(error);
-        }
+        start_peers(&config, incarnation, peers, tls.peers, events, &edge);
         let client_address = ports.client_address;
         let stopping = CancellationToken::new();
         let serving =
@@ -582,7 +580,7 @@ pub(super) struct Tls {
 ///
 /// # Errors
 /// [`StartError::Tls`], which names the file.
-pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
+pub(super) fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
     load_tls(config)?;
     security_check::check(config)
 }
@@ -635,7 +633,7 @@ fn start_peers(
     tls: Option<Arc<PeerTls>>,
     events: PeerEvents,
     edge: &Arc<ServerEdge>,
-) -> Result<(), StartError> {
+) {
     let mut peers = PeerConfig::new(
         config.cluster,
         config.member,
@@ -651,12 +649,11 @@ fn start_peers(
         election_timeout: config.election_timeout,
         drift_ppm_max: config.clock_drift_max,
     });
-    let mut net = PeerNet::start_with_ports(ports, peers, events)?;
+    let mut net = PeerNet::start(ports, peers, events);
     net.queue_size_bytes_max = edge.peer_buffers.queue_size;
     edge.peers.set(net).expect("the transport is started once");
     // Apply any membership change that arrived before the peer transport existed.
     edge.update_peers();
-    Ok(())
 }
 
 /// Generates this run's incarnation. It exceeds all earlier ones if the clock is correct, and its

@@ -45,7 +45,7 @@ use kvraft_base::{
     limits::{FRAME_SIZE_BYTES_CEILING, MEMBER_ADDRESSES_MAX, MEMBER_TEXT_SIZE_BYTES_MAX},
 };
 use kvraft_proto::etcdserverpb::MemberListResponse;
-pub use kvraft_replica::ConnectionKind;
+pub(crate) use kvraft_replica::ConnectionKind;
 use kvraft_replica::{
     PeerIdentity,
     startup::{EtcdData, RestoreReport, RestoredCopy},
@@ -101,11 +101,11 @@ pub(super) struct Hello {
 /// The settings that must match on all servers for lease reads: how long followers refuse to elect
 /// another leader, and how much of that time clock drift may consume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseTerms {
+pub(crate) struct LeaseTerms {
     /// The election timeout.
-    pub election_timeout: Duration,
+    pub(crate) election_timeout: Duration,
     /// Greatest difference in rate between two clocks, in parts per million.
-    pub drift_ppm_max: u32,
+    pub(crate) drift_ppm_max: u32,
 }
 
 impl LeaseTerms {

@@ -48,7 +48,7 @@ pub(super) struct Peer {
     created_at: Instant,
     /// Cancelled when the peer is removed or the server stops.
     pub(super) closed: CancellationToken,
-    /// Notified to abort the outgoing connections.
+    /// Tests notify this to abort the outgoing connections in the middle of a frame.
     pub(super) aborted: Notify,
     /// Notified when the outgoing control connection, or an attempt to open it, fails.
     pub(super) control_failed: Notify,
@@ -238,6 +238,7 @@ impl Peer {
     }
 
     /// Aborts the connections in both directions.
+    #[cfg(test)]
     pub(super) fn abort_connections(&self) {
         self.aborted.notify_waiters();
         self.state.lock().incoming.iter().flatten().for_each(|(_, token)| token.cancel());

@@ -20,8 +20,8 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
-    net::{SocketAddr, TcpListener},
+    fmt,
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -72,58 +72,59 @@ mod transfer;
 mod writer;
 
 pub(crate) use contact::Reachability;
-pub use frame::{ConnectionKind, LeaseTerms};
+pub(crate) use frame::{ConnectionKind, LeaseTerms};
 pub(crate) use identity::Description;
 pub(crate) use probe::{Responder, identify};
 pub use probe::{ask_directories, ask_members, probe_peer};
 pub(crate) use process::ask_process;
 pub(crate) use replace::{ReplaceRequest, Replaced, request_replacement};
+pub use roster::Introduction;
+pub(crate) use roster::Peers;
 use roster::Roster;
-pub use roster::{Introduction, Peers};
 pub(crate) use standby::{RestoreState, Standby};
 pub(crate) use transfer::{FetchError, fetch_database, fetch_restored};
 
 use crate::{
-    net::listener::{self, Port},
+    net::listener::Port,
     observe::{logs::hex, metrics::Histogram},
 };
 
 /// The identity, addresses and timeouts of the peer transport.
 #[derive(Clone, Debug)]
-pub struct PeerConfig {
+pub(crate) struct PeerConfig {
     /// The cluster id. Peers of another cluster are rejected.
-    pub cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// This server.
-    pub me: MemberId,
+    pub(crate) me: MemberId,
     /// Identifies this run of the server. If two processes run as one member, peers keep the one
     /// that they reach at the member's address.
-    pub incarnation: u64,
-    /// The listen address for peers. Port 0 lets the OS choose.
-    pub listen: SocketAddr,
+    pub(crate) incarnation: u64,
+    /// The configured listen address for peers.
+    pub(crate) listen: SocketAddr,
     /// The initial peers.
-    pub peers: Peers,
+    pub(crate) peers: Peers,
     /// Time between pings on a control connection. Bulk connections are pinged a tenth as often.
-    pub ping_interval: Duration,
+    pub(crate) ping_interval: Duration,
     /// The time without a response after which a control connection is considered dead. Bulk
     /// connections get ten times as long, because a ping waits behind the preceding frame.
-    pub silence_max: Duration,
+    pub(crate) silence_max: Duration,
     /// How long a removed peer keeps its connections. Also how long a peer must keep claiming that
     /// this server was removed before the claim is accepted, unless this server is new.
-    pub linger: Duration,
+    pub(crate) linger: Duration,
     /// The initial redial delay. It grows with every failure.
-    pub backoff_min: Duration,
+    pub(crate) backoff_min: Duration,
     /// The maximum redial delay.
-    pub backoff_max: Duration,
+    pub(crate) backoff_max: Duration,
     /// This server's lease read settings, if enabled. A peer with different settings is rejected,
     /// because its vote could elect a leader during this server's lease.
-    pub lease: Option<LeaseTerms>,
+    pub(crate) lease: Option<LeaseTerms>,
     /// The TLS configuration. With `None`, connections use plaintext.
-    pub tls: Option<Arc<PeerTls>>,
+    pub(crate) tls: Option<Arc<PeerTls>>,
 }
 
 /// TLS in both directions: every server accepts and dials with the same certificate.
 #[derive(Debug)]
-pub struct PeerTls {
+pub(crate) struct PeerTls {
     acceptor: Acceptor,
     connector: Connector,
     /// Whether callers must pass [`certificate_check`].
@@ -135,7 +136,7 @@ impl PeerTls {
     ///
     /// # Errors
     /// [`TlsError`], which names the file.
-    pub fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
+    pub(crate) fn new(settings: &TlsSettings) -> Result<Self, TlsError> {
         let acceptor = Acceptor::new(settings, &[])?;
         // Peers cannot verify a self-signed certificate.
         let skip_verify = settings.skip_verify || settings.self_signed;
@@ -151,7 +152,7 @@ impl PeerConfig {
     /// Creates a configuration with the default timings: a silence timeout of ten times
     /// `heartbeat_interval`, with at least four pings in that time.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         cluster: ClusterId,
         me: MemberId,
         incarnation: u64,
@@ -216,7 +217,7 @@ impl PeerConfig {
 
 /// An event of the peer transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerEvent {
+pub(crate) enum PeerEvent {
     /// The outgoing control connection to this peer is up.
     Connected {
         /// The peer.
@@ -255,25 +256,9 @@ pub enum PeerEvent {
     },
 }
 
-/// The reason why the peer transport could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum PeerError {
-    /// The port is in use, or may not be used.
-    #[error("cannot listen for peers on {address}: {source}")]
-    Listen {
-        /// The configured address.
-        address: SocketAddr,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// Started outside a tokio runtime.
-    #[error("the peer transport needs a tokio runtime")]
-    NoRuntime,
-}
-
 /// The reason why a frame was dropped before it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
+pub(crate) enum SendError {
     /// There is no connection.
     #[error("no connection")]
     Closed,
@@ -290,34 +275,35 @@ pub enum SendError {
 
 /// Traffic counters for one peer since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PeerCounts {
+pub(crate) struct PeerCounts {
     /// Whether the last event was [`PeerEvent::Connected`].
-    pub connected: bool,
+    pub(crate) connected: bool,
     /// Frames written to a connection.
-    pub frames_sent: u64,
+    pub(crate) frames_sent: u64,
     /// Payload bytes written to a connection.
-    pub bytes_sent: u64,
+    pub(crate) bytes_sent: u64,
     /// Frames delivered.
-    pub frames_received: u64,
+    pub(crate) frames_received: u64,
     /// Payload bytes delivered.
-    pub bytes_received: u64,
+    pub(crate) bytes_received: u64,
     /// Frames dropped for lack of a connection or queue space, or still queued when their
     /// connection closed.
-    pub frames_dropped: u64,
+    pub(crate) frames_dropped: u64,
     /// Outgoing connections established, of both kinds.
-    pub connects: u64,
+    pub(crate) connects: u64,
     /// Invalid incoming frames. Each closed its connection.
-    pub bad_frames: u64,
+    pub(crate) bad_frames: u64,
     /// Incoming frames that did not fit into this server's inbox.
-    pub frames_refused: u64,
+    pub(crate) frames_refused: u64,
     /// Bytes currently queued for the control connection.
-    pub control_bytes_waiting: u64,
+    pub(crate) control_bytes_waiting: u64,
     /// Bytes currently queued for the bulk connection.
-    pub bulk_bytes_waiting: u64,
+    pub(crate) bulk_bytes_waiting: u64,
 }
 
 pub(crate) trait PeerListener: Send + Sync + 'static {
-    /// Handles an event, under the same rules as `events` in [`PeerNet::start`].
+    /// Handles an event. The connections' tasks call this, sometimes with a lock held, so it must
+    /// not block. For a frame, it returns false if the receiver's queue is full.
     fn on_event(&self, event: PeerEvent) -> bool;
 
     /// Replaces [`PeerEvent::Disconnected`] if the connection has timed out, which does not suggest
@@ -377,12 +363,6 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     }
 }
 
-impl<F: Fn(PeerEvent) -> bool + Send + Sync + 'static> PeerListener for F {
-    fn on_event(&self, event: PeerEvent) -> bool {
-        self(event)
-    }
-}
-
 type Events = Arc<dyn PeerListener>;
 
 /// Lower bound on the ping interval that is derived from the heartbeat interval.
@@ -423,9 +403,8 @@ impl Net {
 }
 
 /// The connections to all peers. Dropping it closes them.
-pub struct PeerNet {
+pub(crate) struct PeerNet {
     net: Arc<Net>,
-    local_address: SocketAddr,
     pub(crate) queue_size_bytes_max: usize,
 }
 
@@ -440,70 +419,14 @@ impl fmt::Debug for PeerNet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PeerNet")
             .field("me", &self.net.config.me)
-            .field("local_address", &self.local_address)
+            .field("listen", &self.net.config.listen)
             .finish_non_exhaustive()
     }
 }
 
 impl PeerNet {
-    /// Listens on the configured address and starts dialling. Must be called within a tokio
-    /// runtime.
-    ///
-    /// `events` is called from the connections' tasks, sometimes with a lock held, so it must not
-    /// block. For a frame, it returns false if the receiver's queue is full.
-    ///
-    /// # Errors
-    /// [`PeerError`] if the address cannot be bound.
-    pub fn start(
-        config: PeerConfig,
-        events: impl Fn(PeerEvent) -> bool + Send + Sync + 'static,
-    ) -> Result<Self, PeerError> {
-        let address = config.listen;
-        Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
-        let (listener, _) =
-            listener::tcp::bind(address).map_err(|source| PeerError::Listen { address, source })?;
-        Self::start_with_ports(vec![Port::Tcp(listener)], config, events)
-    }
-
-    /// As [`PeerNet::start`], on a socket that listens already.
-    ///
-    /// # Errors
-    /// As [`PeerNet::start`].
-    pub fn start_on(
-        listener: TcpListener,
-        config: PeerConfig,
-        events: impl Fn(PeerEvent) -> bool + Send + Sync + 'static,
-    ) -> Result<Self, PeerError> {
-        Self::start_with(listener, config, events)
-    }
-
-    fn start_with(
-        listener: TcpListener,
-        config: PeerConfig,
-        events: impl PeerListener,
-    ) -> Result<Self, PeerError> {
-        Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
-        let address = config.listen;
-        let failed = |source| PeerError::Listen { address, source };
-        listener.set_nonblocking(true).map_err(failed)?;
-        let local_address = listener.local_addr().map_err(failed)?;
-        let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
-        let mut net = Self::start_with_ports(vec![Port::Tcp(listener)], config, events)?;
-        net.local_address = local_address;
-        Ok(net)
-    }
-
-    /// Accepts peers on all of `ports`.
-    pub(crate) fn start_with_ports(
-        ports: Vec<Port>,
-        config: PeerConfig,
-        events: impl PeerListener,
-    ) -> Result<Self, PeerError> {
-        let runtime = Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
-        let mut local_address = config.listen;
-        if local_address.port() == 0 {
-            local_address.set_port(ports.first().and_then(Port::number).unwrap_or_default());
-        }
+    /// Accepts peers on all of `ports`, and starts dialling. Must be called within a tokio runtime.
+    pub(crate) fn start(ports: Vec<Port>, config: PeerConfig, events: impl PeerListener) -> Self {
         let peers = config.peers.clone();
         let net = Arc::new(Net {
             config,
@@ -513,26 +436,20 @@ impl PeerNet {
             caller_failed_tls_at: Mutex::default(),
             accepted: Notify::new(),
             stop: CancellationToken::new(),
-            runtime,
+            runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
         });
         net.set_peers(peers);
         net.spawn(accept::accept(Arc::clone(&net), ports));
         let queue_size_bytes_max = kvraft_base::limits::PEER_QUEUE_SIZE_BYTES_MAX;
-        Ok(Self { net, local_address, queue_size_bytes_max })
+        Self { net, queue_size_bytes_max }
     }
 
     /// Replaces the set of peers. New peers are dialled, changed addresses apply at the next
     /// reconnect, and removed peers are disconnected after a delay. May be called from any thread,
     /// and does not block.
-    pub fn set_peers(&self, peers: Peers) {
+    pub(crate) fn set_peers(&self, peers: Peers) {
         self.net.set_peers(peers);
-    }
-
-    /// The bound listen address.
-    #[must_use]
-    pub fn local_address(&self) -> SocketAddr {
-        self.local_address
     }
 
     /// Sends a frame to a peer, or queues it if the connection is busy.
@@ -540,7 +457,7 @@ impl PeerNet {
     /// # Errors
     /// [`SendError`] if the frame was dropped, in which case none of it was sent. A queued frame
     /// can still be lost with its connection.
-    pub fn send(
+    pub(crate) fn send(
         &self,
         to: MemberId,
         kind: ConnectionKind,
@@ -582,16 +499,9 @@ impl PeerNet {
         sent
     }
 
-    /// Aborts all connections to and from a peer. They reconnect automatically.
-    pub fn kick(&self, peer: MemberId) {
-        if let Some(peer) = self.net.peer(peer) {
-            peer.abort_connections();
-        }
-    }
-
     /// Counters by peer.
     #[must_use]
-    pub fn counts(&self) -> BTreeMap<MemberId, PeerCounts> {
+    pub(crate) fn counts(&self) -> BTreeMap<MemberId, PeerCounts> {
         // Release the roster lock before locking peers: the lock order is peer state, then roster.
         let peers = self.net.roster.read().peers.clone();
         peers.iter().map(|(id, peer)| (*id, peer.snapshot())).collect()
@@ -625,7 +535,7 @@ impl PeerNet {
     }
 
     /// Closes the listener and every connection, and waits until that is done.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.net.stop.cancel();
         let Some(mut tasks) = self.net.tasks.lock().take() else { return };
         let ended = async { while tasks.join_next().await.is_some() {} };

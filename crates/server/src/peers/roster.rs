@@ -31,18 +31,18 @@ use crate::observe::logs::hex;
 
 /// This server's view of the cluster's members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peers {
+pub(crate) struct Peers {
     /// Each member's `host:port` addresses, in the order in which to dial them. The entry for this
     /// server holds the addresses that it advertises.
-    pub addresses: BTreeMap<MemberId, Vec<String>>,
+    pub(crate) addresses: BTreeMap<MemberId, Vec<String>>,
     /// The index of the latest committed, non-joint configuration. All its members are in
     /// `addresses`, so a missing id up to `id_max` was permanently removed. With `None`, no member
     /// is known to be removed.
-    pub settled: Option<Index>,
+    pub(crate) settled: Option<Index>,
     /// The highest member id ever assigned, according to the configuration at `settled`.
-    pub id_max: MemberId,
+    pub(crate) id_max: MemberId,
     /// The member list for joining servers.
-    pub introduction: Introduction,
+    pub(crate) introduction: Introduction,
 }
 
 /// The member list for a server that wants to join.

@@ -7,7 +7,7 @@ use kvraft_net::tls::TlsError;
 use kvraft_replica::ReplicaError;
 use kvraft_store::OpenError;
 
-use crate::{config::ConfigError, net::listener::BindError, peers::PeerError};
+use crate::{config::ConfigError, net::listener::BindError};
 
 /// The reason why a server could not start.
 #[derive(Debug, thiserror::Error)]
@@ -45,9 +45,6 @@ pub enum StartError {
         /// The file and the problem.
         error: TlsError,
     },
-    /// The peer transport cannot start.
-    #[error(transparent)]
-    Peers(#[from] PeerError),
     /// The OS could not create a thread.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),

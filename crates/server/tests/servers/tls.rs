@@ -15,7 +15,7 @@ use kvraft_proto::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, cluster_client::ClusterClient,
 };
 use kvraft_server::{
-    JoinInfo, Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer,
+    JoinInfo, Server, ServerConfig, TlsSettings, ask_members, check_files, probe_peer,
 };
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DnType, KeyIdMethod, RevokedCertParams,
@@ -172,7 +172,7 @@ fn check_reports_expired_certificate() {
     let (directory, ours) = authority();
     let check = |last_year| {
         let client_tls = ours.issue("server", 1, last_year);
-        check_tls(&ServerConfig { client_tls, ..single_config(directory.path()) })
+        check_files(&ServerConfig { client_tls, ..single_config(directory.path()) })
     };
     check(YEAR_FAR).unwrap();
     let error = check(2020).unwrap_err().to_string();
@@ -202,7 +202,7 @@ fn check_verifies_own_certificates() {
         config.peer_tls = peer.clone();
         let own = &mut config.members[0];
         [own.client, own.peer] = addresses.map(str::to_owned);
-        let error = check_tls(&config).err().map(|error| error.to_string());
+        let error = check_files(&config).err().map(|error| error.to_string());
         assert_eq!(error.is_some(), expected.is_some(), "{expected:?}: {error:?}");
         assert!(error.iter().all(|error| error.contains(expected.unwrap())), "{error:?}");
     }

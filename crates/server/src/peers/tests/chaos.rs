@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvraft_base::{MemberId, Prng};
 use parking_lot::Mutex;
 
-use super::{A, B, ConnectionKind, config, listener, proxy::Proxy, until};
+use super::{A, B, ConnectionKind, config, listener, proxy::Proxy, start_net, until};
 use crate::peers::{PeerConfig, PeerEvent, PeerNet};
 
 const CUT_COUNT: u64 = 320;
@@ -88,11 +88,10 @@ fn start_observed(
 ) -> (Arc<PeerNet>, Arc<Observed>) {
     let seen = Arc::new(Observed::default());
     let observer = Arc::clone(&seen);
-    let net = PeerNet::start_on(listener, config, move |event| {
+    let net = start_net(listener, config, move |event| {
         observer.on_event(event);
         true
-    })
-    .unwrap();
+    });
     (Arc::new(net), seen)
 }
 
@@ -124,8 +123,8 @@ async fn traffic_survives_hundreds_of_reconnects() {
         match prng.below(5) {
             0 => to_a.cut(),
             1 => to_b.cut(),
-            2 => a.kick(B),
-            3 => b.kick(A),
+            2 => a.net.peer(B).unwrap().abort_connections(),
+            3 => b.net.peer(A).unwrap().abort_connections(),
             _ => {
                 to_a.cut();
                 to_b.cut();

@@ -22,11 +22,11 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, tungstenite::Message};
 
 use super::{
     A, B, C, CLUSTER, ConnectionKind, PeerEvent, TEST_TIME_MAX, closed_port, config, frame,
-    lease::TERMS, listener, pair, proxy::Proxy, start, until,
+    lease::TERMS, listener, pair, proxy::Proxy, start, start_net, until,
 };
 use crate::peers::{
-    FetchError, Introduction, PeerConfig, PeerListener, PeerNet, Reachability, ReplaceRequest,
-    Responder, RestoreState, Standby, ask_members, ask_process,
+    FetchError, Introduction, PeerConfig, PeerListener, Reachability, ReplaceRequest, Responder,
+    RestoreState, Standby, ask_members, ask_process,
     connect::{self, Timeouts, exchange_hello, open_described},
     fetch_restored,
     frame::{Hello, HelloError, HelloResponse, seal, unseal},
@@ -113,8 +113,9 @@ async fn member_list_is_served_without_a_cluster_id() {
 
 #[tokio::test]
 async fn transport_without_a_server_has_no_token_and_replaces_no_member() {
-    let net = PeerNet::start(config(A, &[]), |_| true).unwrap();
-    let at = net.local_address().to_string();
+    let (a, at) = listener();
+    let net = start_net(a, config(A, &[]), |_| true);
+    let at = at.to_string();
     assert!(format!("{net:?}").contains(&at));
     assert_eq!(ask_process(&at, None).await.unwrap().token, None);
     let request = ReplaceRequest { member: B, addresses: &[], incarnation: 9 };
@@ -182,7 +183,7 @@ impl PeerListener for IdentityChecker {
 async fn only_a_probe_may_greet_without_an_identity() {
     let (a, at) = listener();
     let (_closed, b_at) = closed_port();
-    let _a = PeerNet::start_with(a, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
+    let _a = start_net(a, config(A, &[(B, b_at)]), IdentityChecker);
     let (_, answer) = greet(at, &hello()).await;
     assert!(matches!(answer, Some(HelloResponse::Refused { .. })), "{answer:?}");
     assert!(probe_peer(&at.to_string(), CLUSTER, B, A, TEST_TIME_MAX).await);
@@ -232,8 +233,7 @@ async fn outdated_callee_counts_as_alive_and_rejecting() {
     for response in [old_protocol.encode(), list_only, short_identity] {
         let (b, b_at) = listener();
         tokio::spawn(respond_always(b, response));
-        let a =
-            PeerNet::start_with(listener().0, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
+        let a = start_net(listener().0, config(A, &[(B, b_at)]), IdentityChecker);
         until(async || {
             matches!(a.reachability(), Reachability::Rejected(why) if why.contains(UPGRADE_ADVICE))
         })
@@ -247,7 +247,7 @@ async fn outdated_callee_counts_as_alive_and_rejecting() {
 async fn garbage_on_the_port_is_harmless() {
     let (mut a, b) = pair();
     for noise in [&b"\0\0\0\0\0\0\0\0"[..], b"GET / HTTP/1.1\r\n\r\n", &[0xff; 70_000], b""] {
-        let mut stream = TcpStream::connect(a.net.local_address()).await.unwrap();
+        let mut stream = TcpStream::connect(a.address()).await.unwrap();
         stream.write_all(noise).await.ok();
         stream.shutdown().await.ok();
         let mut rest = Vec::new();

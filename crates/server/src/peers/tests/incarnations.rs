@@ -17,9 +17,9 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::{
     A, B, CLUSTER, ConnectionKind, PeerConfig, PeerEvent, Peers, Server, config, frame, listener,
-    peers_at, start, until,
+    peers_at, start, start_net, until,
 };
-use crate::peers::{PeerListener, PeerNet};
+use crate::peers::PeerListener;
 
 /// A listener with an identity, like that of a real server.
 struct Identified(MemberId, UnboundedSender<PeerEvent>);
@@ -53,7 +53,7 @@ pub(super) fn start_process(
         config.silence_max = Duration::from_millis(100);
     }
     let (sender, events) = unbounded_channel();
-    let net = PeerNet::start_with(listener, config, Identified(me, sender)).unwrap();
+    let net = start_net(listener, config, Identified(me, sender));
     Server { net: Arc::new(net), events }
 }
 
@@ -121,13 +121,12 @@ async fn full_inbox_delays_bulk_frames_and_drops_control_frames() {
     let room = Arc::new(AtomicBool::new(false));
     let (sender, mut taken) = unbounded_channel();
     let has_room = Arc::clone(&room);
-    let a = PeerNet::start_on(a, config(A, &[(B, b_at)]), move |event| match event {
+    let a = start_net(a, config(A, &[(B, b_at)]), move |event| match event {
         PeerEvent::Frame { payload, .. } => {
             has_room.load(Ordering::SeqCst) && sender.send(payload).is_ok()
         }
         _ => true,
     });
-    let a = a.unwrap();
     let b = start(b, config(B, &[(A, a_at)]));
     for (kind, text) in [(ConnectionKind::Control, "lost"), (ConnectionKind::Bulk, "kept")] {
         b.send_on(A, kind, &Bytes::from(text)).await;
@@ -154,7 +153,7 @@ async fn peer_with_a_stale_name_is_reached_at_its_source_address() {
         let header = ResponseHeader { cluster_id: CLUSTER.0, ..ResponseHeader::default() };
         config.peers.introduction.list.header = Some(header);
         let (sender, events) = unbounded_channel();
-        let net = PeerNet::start_with(listener, config, Identified(me, sender)).unwrap();
+        let net = start_net(listener, config, Identified(me, sender));
         Server { net: Arc::new(net), events }
     };
     let began = std::time::Instant::now();

@@ -19,10 +19,10 @@ use tokio::{
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{
-    A, B, C, ConnectionKind, PeerConfig, PeerEvent, PeerNet, Peers, Server, TEST_TIME_MAX,
-    closed_port, config, frame,
+    A, B, C, ConnectionKind, PeerConfig, PeerEvent, Peers, Server, TEST_TIME_MAX, closed_port,
+    config, frame,
     handshake::{assert_closed, greet, hello},
-    listener, peers_at, start, until,
+    listener, peers_at, start, start_net, until,
 };
 use crate::peers::{
     Introduction, PeerListener, SendError,
@@ -139,7 +139,7 @@ async fn removed_founder_is_notified_immediately() {
         let _a = start(a, PeerConfig { peers, ..config(A, &[]) });
         let patient = PeerConfig { linger: TEST_TIME_MAX * 2, ..config(B, &of_b) };
         let (sender, events) = unbounded_channel();
-        let net = Arc::new(PeerNet::start_with(b, patient, Founder(sender)).unwrap());
+        let net = Arc::new(start_net(b, patient, Founder(sender)));
         let mut b = Server { net, events };
         assert_eq!(b.event().await, PeerEvent::Removed { peer: A, index: Index(5) });
     }

@@ -15,7 +15,8 @@ use tokio::{
     sync::mpsc::{UnboundedReceiver, unbounded_channel},
 };
 
-use super::{ConnectionKind, PeerConfig, PeerEvent, PeerNet, Peers};
+use super::{ConnectionKind, PeerConfig, PeerEvent, PeerListener, PeerNet, Peers};
+use crate::net::listener::Port;
 
 mod chaos;
 mod handshake;
@@ -40,6 +41,10 @@ struct Server {
 }
 
 impl Server {
+    fn address(&self) -> SocketAddr {
+        self.net.net.config.listen
+    }
+
     /// The next event, which must come soon.
     async fn event(&mut self) -> PeerEvent {
         tokio::time::timeout(TEST_TIME_MAX, self.events.recv()).await.expect("timed out").unwrap()
@@ -101,10 +106,23 @@ fn peers_at(peers: &[(MemberId, SocketAddr)]) -> Peers {
     Peers { addresses, id_max, settled: Some(Index(1)), ..Peers::default() }
 }
 
+impl<F: Fn(PeerEvent) -> bool + Send + Sync + 'static> PeerListener for F {
+    fn on_event(&self, event: PeerEvent) -> bool {
+        self(event)
+    }
+}
+
+fn start_net(listener: TcpListener, config: PeerConfig, events: impl PeerListener) -> PeerNet {
+    let listen = listener.local_addr().unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let port = Port::Tcp(tokio::net::TcpListener::from_std(listener).unwrap());
+    PeerNet::start(vec![port], PeerConfig { listen, ..config }, events)
+}
+
 fn start(listener: TcpListener, config: PeerConfig) -> Server {
     let (sender, events) = unbounded_channel();
-    let net = PeerNet::start_on(listener, config, move |event| sender.send(event).is_ok());
-    Server { net: Arc::new(net.unwrap()), events }
+    let net = start_net(listener, config, move |event| sender.send(event).is_ok());
+    Server { net: Arc::new(net), events }
 }
 
 /// Two servers that know each other.

@@ -215,7 +215,7 @@ async fn shutdown_is_clean() {
     b.connected(A).await;
     tokio::time::timeout(TEST_TIME_MAX, a.net.shutdown()).await.expect("it must end");
     b.wait_for(&PeerEvent::Disconnected { peer: A }).await;
-    std::net::TcpListener::bind(a.net.local_address()).unwrap();
+    std::net::TcpListener::bind(a.address()).unwrap();
     assert_eq!(a.net.send(B, ConnectionKind::Control, Bytes::new()), Err(SendError::Closed));
 }
 
