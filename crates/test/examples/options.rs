@@ -3,6 +3,13 @@
 //! `cargo test -p kvraft-test --example options`
 
 #![cfg(test)]
+// `Simulation` exists only on these systems.
+#![cfg(all(
+    target_os = "linux",
+    target_env = "gnu",
+    any(target_arch = "x86_64", target_arch = "aarch64"),
+    not(target_feature = "crt-static"),
+))]
 
 use kvraft_client::Client;
 use kvraft_test::{Cluster, ProgramResult, Simulation, is_supported};
