@@ -4,12 +4,8 @@
 
 #![cfg(test)]
 // `Simulation` exists only on these systems.
-#![cfg(all(
-    target_os = "linux",
-    target_env = "gnu",
-    any(target_arch = "x86_64", target_arch = "aarch64"),
-    not(target_feature = "crt-static"),
-))]
+#![cfg(all(target_os = "linux", target_env = "gnu", not(target_feature = "crt-static")))]
+#![cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 
 use kvraft_client::Client;
 use kvraft_test::{Cluster, ProgramResult, Simulation, is_supported};
