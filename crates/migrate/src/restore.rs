@@ -78,7 +78,7 @@ pub fn run(
 
 /// As [`run`], for the setting `restore-from`. Errors advise a server's settings
 /// instead of the flags of `kvraft restore`.
-pub fn run_for_server(
+pub(crate) fn run_for_server(
     path: &Path,
     data_dir: &Path,
     cluster: &NewCluster,
@@ -92,7 +92,7 @@ pub fn run_for_server(
 
 /// Runs the checks of the source that [`run_for_server`] runs before it copies. Writes no data
 /// directory.
-pub fn check(
+pub(crate) fn check(
     path: &Path,
     options: &Options,
     overrides: Overrides,

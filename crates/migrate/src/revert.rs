@@ -7,11 +7,9 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use kvraft_client::proto::mvccpb::KeyValue;
+pub(crate) use kvraft_keyspace::SavedState;
+pub use kvraft_keyspace::revert::{Note, Options, Outcome, Revert, Source};
 use kvraft_keyspace::{PAGE_SIZE_BYTES, prefix_bounds};
-pub use kvraft_keyspace::{
-    SavedState,
-    revert::{Note, NoteVisitor, Options, Outcome, Remedy, Revert, Selection, Source, Visitor},
-};
 use prost::Message as _;
 
 use crate::{

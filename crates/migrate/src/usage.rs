@@ -5,7 +5,8 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use kvraft_client::proto::mvccpb::KeyValue;
 use kvraft_keyspace::prefix_bounds;
-pub use kvraft_keyspace::usage::{Options, Row, Size, Tally, Usage};
+pub use kvraft_keyspace::usage::Options;
+pub(crate) use kvraft_keyspace::usage::{Tally, Usage};
 use prost::Message as _;
 
 use crate::{

@@ -34,7 +34,8 @@ pub use membership::{
 };
 pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
 pub use permission_gate::{Admission, GateRound, Need, PermissionGate, Permissions, UnknownCause};
-pub use rejoin::{ReplaceRefusal, Replacement, share_address};
+pub(crate) use rejoin::share_address;
+pub use rejoin::{ReplaceRefusal, Replacement};
 pub use replicated_reads::replicated_read;
 pub use root_user::root_user_requests;
 pub use upkeep_pace::UpkeepPace;

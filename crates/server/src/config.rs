@@ -394,7 +394,7 @@ impl ServerConfig {
 
     /// Returns the Raft configuration.
     #[must_use]
-    pub fn raft(&self) -> kvraft_raft::Config {
+    pub(crate) fn raft(&self) -> kvraft_raft::Config {
         let mut raft = kvraft_raft::Config::new(self.member);
         raft.heartbeat_interval = self.heartbeat_interval;
         raft.election_timeout = self.election_timeout;
@@ -426,7 +426,7 @@ impl ServerConfig {
 
     /// This server's name in traces. Defaults to `server` followed by its id.
     #[must_use]
-    pub fn tracing_identity(&self) -> String {
+    pub(crate) fn tracing_identity(&self) -> String {
         self.tracing_identity.clone().unwrap_or_else(|| format!("server{}", self.member))
     }
 
@@ -440,13 +440,13 @@ impl ServerConfig {
 impl MemberConfig {
     /// The member's human-readable name.
     #[must_use]
-    pub fn display_name(&self) -> String {
+    fn display_name(&self) -> String {
         if self.name.is_empty() { format!("server-{}", self.id) } else { self.name.clone() }
     }
 
     /// Converts to the form stored in the cluster membership.
     #[must_use]
-    pub fn info(&self) -> MemberInfo {
+    pub(crate) fn info(&self) -> MemberInfo {
         let list = |text: &str| {
             text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect()
         };

@@ -53,7 +53,7 @@ use self::{
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A peer's report is valid for this long, so that a few lost or late reports do no harm.
-pub const REPORT_TIME_MAX: Duration = Duration::from_secs(1);
+const REPORT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The period over which a client's peak load is measured. A peak counts for the current period and
 /// the next one.

@@ -104,6 +104,6 @@ impl Replacement<'_> {
 
 /// Whether two lists of peer addresses have one in common, with or without an HTTP scheme.
 #[must_use]
-pub fn share_address(one: &[String], other: &[String]) -> bool {
+pub(crate) fn share_address(one: &[String], other: &[String]) -> bool {
     one.iter().any(|left| other.iter().any(|right| without_scheme(left) == without_scheme(right)))
 }

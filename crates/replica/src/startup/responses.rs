@@ -67,13 +67,13 @@ pub struct PeerReport {
     /// Whether the peer is an initial member with an empty log.
     pub is_new_founder: bool,
     /// See [`Node::is_current_leader`](crate::Node::is_current_leader).
-    pub is_current_leader: bool,
+    pub(crate) is_current_leader: bool,
     /// The ids in the peer's member list.
     pub members: BTreeSet<MemberId>,
     /// The voters among `members`.
-    pub voters: BTreeSet<MemberId>,
+    pub(crate) voters: BTreeSet<MemberId>,
     /// The member in the peer's member list that has the requesting server's peer address.
-    pub own_member: Option<MemberId>,
+    pub(crate) own_member: Option<MemberId>,
 }
 
 impl Responses {

@@ -75,7 +75,7 @@ impl Limits {
 
     /// Returns the store's options.
     #[must_use]
-    pub fn store(&self) -> Options {
+    pub(crate) fn store(&self) -> Options {
         Options {
             segment_size_bytes: self.journal_segment_size,
             retained_size_bytes: self.retained_size,
@@ -88,7 +88,7 @@ impl Limits {
 
     /// Returns the options for `Node`.
     #[must_use]
-    pub fn node(&self) -> NodeOptions {
+    pub(crate) fn node(&self) -> NodeOptions {
         NodeOptions {
             // Four times the IO layer's request limit, so that the IO layer's limit is reached
             // first. A cancelled request frees its slot there at once, but keeps its slot in the
@@ -108,7 +108,7 @@ impl Limits {
 
     /// Returns the options for `MachineLane`.
     #[must_use]
-    pub fn machine(&self) -> MachineOptions {
+    pub(crate) fn machine(&self) -> MachineOptions {
         MachineOptions {
             checkpoint_size_bytes: to_usize(self.checkpoint_size),
             checkpoint_interval: self.checkpoint_interval,
@@ -119,13 +119,13 @@ impl Limits {
 
     /// The memory limit for pending client requests, in bytes.
     #[must_use]
-    pub fn waiting_size_max(&self) -> usize {
+    pub(crate) fn waiting_size_max(&self) -> usize {
         to_usize(self.waiting_size)
     }
 
     /// The memory limit for unread responses, in bytes.
     #[must_use]
-    pub fn unread_size_max(&self) -> usize {
+    pub(crate) fn unread_size_max(&self) -> usize {
         to_usize(self.unread_size)
     }
 

@@ -83,7 +83,7 @@ impl IdSalt {
 
     /// XORs `id` with the salt. Applying the same salt again restores the original id.
     #[must_use]
-    pub fn apply_to_id(self, id: u64) -> u64 {
+    fn apply_to_id(self, id: u64) -> u64 {
         id ^ self.0
     }
 

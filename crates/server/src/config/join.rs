@@ -75,7 +75,7 @@ impl JoinInfo {
     ///
     /// # Errors
     /// [`ConfigError::Join`] if there is no other voter.
-    pub fn first_members(&self, id: MemberId) -> Result<Members, ConfigError> {
+    pub(crate) fn first_members(&self, id: MemberId) -> Result<Members, ConfigError> {
         let mut draft = self.members.draft();
         draft.voters.remove(&id);
         if draft.voters.is_empty() {

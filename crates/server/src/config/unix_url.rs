@@ -22,7 +22,7 @@ pub struct UnixUrl {
 impl UnixUrl {
     /// The socket's file.
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 

@@ -118,7 +118,7 @@ impl Output {
     }
 
     /// Waits until all lines are written, with a timeout. Returns at once if writes are failing.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         let is_busy = |queue: &mut Queue| !queue.is_failing && queue.has_more();
         self.shared.changed.wait_while_for(&mut self.shared.queue.lock(), is_busy, FLUSH_TIME_MAX);
     }
