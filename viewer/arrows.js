@@ -38,7 +38,8 @@ export class Arrows {
   nearest(x, y, reach) {
     let [best, least] = [-1, reach];
     this.from(0, (x1, y1, x2, y2, event) => {
-      const distance = toSegment(x, y, x1, y1, x2, y2);
+      // Among arrows that overlap, the one that ends nearest wins.
+      const distance = toSegment(x, y, x1, y1, x2, y2) + Math.hypot(x - x2, y - y2) / 10_000;
       if (distance < least) [best, least] = [event, distance];
     });
     return best;
