@@ -61,7 +61,7 @@ for (const [screen, size] of Object.entries(SCREENS)) {
 }
 
 for (const [name, fragment, message] of [
-  ["markup", "seed=<img src=x>", 'not "<img src=x>"'],
+  ["markup", "seed=<img src=x>", "not `<img src=x>`"],
   ["an unknown fault", "faults=at 1s <b>melt</b> 1", "<b>melt</b>"],
   ["a broken escape", "servers=%E0%A4%A", "servers must be a number from 1 to 7"],
   ["too many faults", `faults=${"at+1s+heal%0A".repeat(10_000)}`, "too long"],
