@@ -55,7 +55,7 @@ pub(crate) use evidence::ledger::{ConfigStep, Configured, Ledger, Turn};
 pub(crate) use evidence::plan_notes::UNPLANNED;
 pub(crate) use evidence::shadow_log::ShadowLog;
 pub(crate) use host::disks::{
-    Conditions, attested_end, files_size_bytes, has_journal_damage, has_table_damage,
+    Conditions, attested_end, batches_end, files_size_bytes, has_journal_damage, has_table_damage,
     record_segments, segments,
 };
 pub(crate) use host::exits::SET_ASIDE_COUNT_MAX;

@@ -38,11 +38,12 @@ impl SimDisk {
         self.change(path, |image| image.lose_write(sector_of(offset)))
     }
 
-    /// Truncation: durably removes the sector at `offset` and all later ones. Returns `None` if
-    /// there is no such sector.
-    pub fn truncate(&self, path: &str, offset: u64) -> Option<IntactFile> {
+    /// Truncation: durably removes the sector at `offset` and all later ones. That is damage if it
+    /// cuts into the first `used_bytes`, which may end with zeroes. Returns `None` if there is no
+    /// such sector.
+    pub fn truncate(&self, path: &str, offset: u64, used_bytes: usize) -> Option<IntactFile> {
         let image = lock(&self.state).image(path)?.clone();
-        self.change(path, |image| image.truncate(sector_of(offset)))
+        self.change(path, |image| image.truncate(sector_of(offset), used_bytes))
             .then(|| IntactFile { path: path.to_owned(), image })
     }
 

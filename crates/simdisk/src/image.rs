@@ -187,14 +187,15 @@ impl Image {
     }
 
     /// Durably removes this sector and all later ones. Returns false if there is no such sector.
-    pub(super) fn truncate(&mut self, sector: usize) -> bool {
+    pub(super) fn truncate(&mut self, sector: usize, used_bytes: usize) -> bool {
         let size = sector * SECTOR_SIZE_BYTES;
-        let removed = self.size().checked_sub(size).and_then(|count| self.read_vec(size, count));
-        let Some(removed) = removed.filter(|bytes| !bytes.is_empty()) else { return false };
+        if size >= self.size() {
+            return false;
+        }
         self.set_len(size);
         self.sync();
         // No read reaches the removed sectors, so the last remaining one carries the damage.
-        if removed.iter().any(|byte| *byte != 0) {
+        if size < used_bytes {
             self.damaged.insert(sector.saturating_sub(1));
         }
         true

@@ -212,8 +212,9 @@ impl DiskState {
             self.has_read_failed = true;
             return Err(IO_ERROR);
         }
-        let sectors =
-            offset / SECTOR_SIZE_BYTES..offset.saturating_add(size).div_ceil(SECTOR_SIZE_BYTES);
+        // Reading a file that was truncated to nothing reveals that damage too.
+        let end = offset.saturating_add(size).max(1);
+        let sectors = offset / SECTOR_SIZE_BYTES..end.div_ceil(SECTOR_SIZE_BYTES);
         if file.image.has_damage_in(sectors.clone())
             || file.misreads.range(sectors).next().is_some()
         {

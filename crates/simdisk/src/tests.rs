@@ -599,14 +599,24 @@ fn intermediate_versions_survive_only_on_request() {
 }
 
 #[test]
+fn truncation_of_zeroes_is_damage_only_if_they_are_in_use() {
+    for (used_bytes, is_damage) in [(SECTOR_SIZE_BYTES, false), (SECTOR_SIZE_BYTES + 1, true)] {
+        let disk = SimDisk::default();
+        drop(disk.set_contents("file", &[0; 3 * SECTOR_SIZE_BYTES]));
+        assert!(disk.truncate("file", SECTOR_SIZE_BYTES as u64, used_bytes).is_some());
+        assert_eq!(disk.has_damage("file"), is_damage);
+    }
+}
+
+#[test]
 fn truncation_survives_a_crash_until_the_file_is_put_back() {
     let disk = SimDisk::default();
     let contents = [7; 3 * SECTOR_SIZE_BYTES];
     drop(disk.set_contents("file", &contents));
     disk.sync_dir("").unwrap();
-    assert!(disk.truncate("file", contents.len() as u64).is_none());
+    assert!(disk.truncate("file", contents.len() as u64, contents.len()).is_none());
 
-    let intact = disk.truncate("file", SECTOR_SIZE_BYTES as u64 + 1).unwrap();
+    let intact = disk.truncate("file", SECTOR_SIZE_BYTES as u64 + 1, contents.len()).unwrap();
     disk.crash(&mut Prng::new(1), CrashPolicy::LOSE_ALL);
     let disk = disk.reboot();
     assert_eq!(disk.contents("file"), contents[..SECTOR_SIZE_BYTES]);

@@ -28,7 +28,7 @@ use crate::{
     types::Counter,
     world::{
         Actor, Lifecycle, Registration, SET_ASIDE_COUNT_MAX, Server, Signal, World, attested_end,
-        has_journal_damage, record_segments, segments,
+        batches_end, has_journal_damage, record_segments, segments,
     },
 };
 
@@ -252,11 +252,13 @@ fn truncate_journal(world: &mut World, id: MemberId, draw: u64) -> Result<(), &'
 fn truncate(disk: &SimDisk, path: &str, prng: &mut Prng) -> Option<IntactFile> {
     let contents = disk.contents(path);
     let used_bytes = contents.iter().rposition(|byte| *byte != 0)? + 1;
+    // Reading a copy consumes none of the disk's planned faults.
+    let used_bytes = used_bytes.max(batches_end(&disk.copy().reboot(), path).unwrap_or(0));
     let end = prng.one_of(&[used_bytes, used_bytes, used_bytes, contents.len()]);
     let offset = prng.below(end as u64);
     let unit = prng.one_of(&[SECTOR, SECTOR, 4096]);
     let _: Duration = disk.take_cost();
-    disk.truncate(path, offset - offset % unit)
+    disk.truncate(path, offset - offset % unit, used_bytes)
 }
 
 /// Makes a sector unreadable. The server may give up its data, so the limits of

@@ -234,11 +234,8 @@ pub(crate) fn has_table_damage(disk: &SimDisk) -> bool {
     is_damaged(disk, "table") || record_segments(disk).iter().any(|path| is_damaged(disk, path))
 }
 
-/// The offset at which a segment's last batches begin. An intact batch records that everything
-/// before it was durable. Returns `None` if no intact batch records anything.
-pub(crate) fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    /// The offset of the field in which a batch records which earlier batches were durable.
-    const DURABLE_OFFSET: u64 = 24;
+/// The offset and the sequence number of each intact batch of a segment.
+fn batches(disk: &SimDisk, path: &str) -> Option<Vec<(u64, u64)>> {
     let mut batches = Vec::new();
     dump(disk, &mut |item| {
         if let DumpItem::Batch { path: at, offset, sequence, .. } = item
@@ -248,6 +245,26 @@ pub(crate) fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
         }
     })
     .ok()?;
+    Some(batches)
+}
+
+/// The offset after a segment's last intact batch, whose entries may end with zeroes.
+pub(crate) fn batches_end(disk: &SimDisk, path: &str) -> Option<usize> {
+    const HEADER_BYTES: u64 = 96;
+    /// The offset of the field in which a batch records the size of its entries.
+    const BODY_SIZE_OFFSET: u64 = 8;
+    let (offset, _) = batches(disk, path)?.pop()?;
+    let mut field = [0; 4];
+    disk.open(path).ok()?.read_at(offset + BODY_SIZE_OFFSET, &mut field).ok()?;
+    usize::try_from(offset + HEADER_BYTES + u64::from(u32::from_le_bytes(field))).ok()
+}
+
+/// The offset at which a segment's last batches begin. An intact batch records that everything
+/// before it was durable. Returns `None` if no intact batch records anything.
+pub(crate) fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
+    /// The offset of the field in which a batch records which earlier batches were durable.
+    const DURABLE_OFFSET: u64 = 24;
+    let batches = batches(disk, path)?;
     let file = disk.open(path).ok()?;
     let mut durable = 0;
     for (offset, _) in &batches {
