@@ -4,7 +4,10 @@
 use std::marker::PhantomData;
 
 use anyhow::{Context as _, Result};
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{
+    Arg, ArgAction, ArgMatches, Command,
+    builder::{BoolValueParser, TypedValueParser as _},
+};
 use kvraft_server::{ConfigFile, Fallback, LISTEN_OFF, Setting, SettingKind};
 use toml::Value;
 
@@ -66,12 +69,13 @@ fn flag(setting: &'static Setting) -> Arg {
     if is_list(setting) {
         return flag.action(ArgAction::Append).value_delimiter(',');
     }
-    let flag = flag.value_parser(move |text: &str| parse(setting, text));
     match setting.kind {
-        SettingKind::Switch => {
-            flag.num_args(0..=1).require_equals(true).default_missing_value("true")
-        }
-        _ => flag,
+        SettingKind::Switch => flag
+            .value_parser(BoolValueParser::new().map(Value::Boolean))
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true"),
+        _ => flag.value_parser(move |text: &str| parse(setting, text)),
     }
 }
 
