@@ -150,9 +150,6 @@ fn assert_states_match(printed: &str) {
 /// Counts the files under `folder` that contain `what`. Redacted copies are not compressed.
 fn count(folder: &Path, what: &str) -> usize {
     let holds = |path: PathBuf| {
-        if path.is_dir() {
-            return count(&path, what);
-        }
         let bytes = fs::read(path).unwrap();
         usize::from(bytes.windows(what.len()).any(|part| part == what.as_bytes()))
     };
@@ -176,8 +173,9 @@ fn assert_redaction(root: &Path, data: &[&str]) {
         assert_eq!(refused.status.code(), Some(2), "an existing copy is not overwritten");
 
         // The recipient of a redacted copy can replay it and see what happened.
-        let copies = files(&copy);
-        let copies: Vec<&str> = copies.iter().map(|copy| text(copy)).collect();
+        let segments = files(&copy);
+        let mut copies: Vec<&str> = segments.iter().map(|it| text(it.parent().unwrap())).collect();
+        copies.dedup();
         let replayed = run(&[&["replay", "--to", "text"], &copies[..]].concat());
         assert_replay_matches(&replayed);
         let shown = String::from_utf8_lossy(&replayed.stdout);
