@@ -13,10 +13,10 @@ use std::{net::TcpListener, pin::pin};
 use anyhow::anyhow;
 use kvraft_server::{
     BackupReader, ConfigFile, PendingJoin, Server, ServerOptions, Starter, check_files,
-    check_machine, holds_etcd_data, read_identity,
+    check_machine, holds_etcd_data, read_identity, require_authentication,
 };
 
-use crate::{Error, Flags, Login, Origin, Resolved, StartPlan, join, plan::Directory};
+use crate::{Error, Flags, Login, Origin, Resolved, StartPlan, founding, join, plan::Directory};
 
 /// The settings of a server that has not started yet.
 pub struct Bootstrap {
@@ -60,14 +60,15 @@ impl Bootstrap {
         let mut file = self.settings()?;
         let data_dir = &self.file.data_dir;
         let is_new = matches!(read_identity(data_dir), Ok(None)) && !holds_etcd_data(data_dir);
+        let is_founding = is_new && founding::apply(&mut file);
         // With `auto-rejoin`, a server founds a cluster only if all the listed members are empty.
         let asks_peers = file.auto_rejoin && file.members.len() > 1;
         let mut continues_join = false;
-        if is_new && file.join.is_empty() && !asks_peers {
+        if is_new && file.join.is_empty() && !asks_peers && !is_founding {
             let applied = PendingJoin::of(data_dir).apply(&mut file);
             continues_join = applied.map_err(|error| Error::in_data_dir(error.into(), data_dir))?;
         }
-        Ok(Resolved { continues_join, ..Resolved::new(file, &self.flags)? })
+        Ok(Resolved { continues_join, is_founding, ..Resolved::new(file, &self.flags)? })
     }
 
     /// Runs the checks of a start, as `--check-config` does, and returns what the start would do.
@@ -126,11 +127,18 @@ impl Bootstrap {
         if self.options.restore_from.is_set() && !self.has_tried_restore {
             report_unused_restore(plan, &self.options)?;
         }
+        let data_dir = &self.file.data_dir;
+        if resolved.is_founding {
+            let required = require_authentication(&resolved.config).await;
+            required.map_err(|error| Error::in_data_dir(error, data_dir))?;
+        }
         let mut starter = identify(resolved, &self.login).await?.starter();
         drop(reserved);
-        let data_dir = &self.file.data_dir;
         let server = starter.start().await.map_err(|error| Error::in_data_dir(error, data_dir))?;
-        // The file has no effect while the directory has an identity, and each start tries again.
+        // The files have no effect while the directory has an identity, and each start tries again.
+        if let Err(error) = founding::finish(data_dir) {
+            tracing::warn!(%error, "cannot remove the marker file of the new cluster");
+        }
         if let Err(error) = PendingJoin::of(data_dir).remove() {
             tracing::warn!(%error, "cannot remove the marker file of the finished join");
         }

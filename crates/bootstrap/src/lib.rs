@@ -31,6 +31,7 @@ mod driver;
 mod error;
 #[doc(hidden)]
 pub mod etcd_args;
+mod founding;
 mod identity;
 mod join;
 mod members;
@@ -43,6 +44,7 @@ pub use join::Login;
 
 #[doc(hidden)]
 pub use self::{
+    founding::NEW_CLUSTER_FILE,
     members::{new_cluster_id, parse_id, parse_member},
     plan::StartPlan,
     settings::{Flags, Origin, Resolved},

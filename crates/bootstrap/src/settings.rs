@@ -62,6 +62,8 @@ pub struct Resolved {
     pub(crate) flags: Flags,
     /// Whether the settings for joining are those of an interrupted join.
     pub(crate) continues_join: bool,
+    /// Whether the data directory permits founding a cluster, although the settings may not.
+    pub(crate) is_founding: bool,
 }
 
 impl Resolved {
@@ -107,7 +109,9 @@ impl Resolved {
             return Err(error);
         }
         config.validate()?;
-        let resolved = Self { config, origin, file, flags: flags.clone(), continues_join: false };
+        let flags = flags.clone();
+        let resolved =
+            Self { config, origin, file, flags, continues_join: false, is_founding: false };
         // Report a refusal of `auto-rejoin` now: no option that a program sets later can lift it.
         let plan = resolved.plan();
         if plan.with.contains(&Fact::AutoRejoin) {

@@ -51,6 +51,7 @@ pub use self::{
         collector::{Collector, CollectorConfig, CollectorError, CollectorOptions},
         coord::{CoordConfig, CoordServer, Joined, join_coordinator},
         preflight::{check_files, check_identity, check_machine},
+        root_password::require_authentication,
         server::{check_layout, is_data_directory, read_identity},
         startup::{AdmissionError, FOUNDING_WARNING, Restart, Starter, choose_start_revision},
     },

@@ -12,7 +12,7 @@ use crate::{
     api::auth::PASSWORD_SIZE_BYTES_MAX,
     config::{ServerConfig, ServerOptions},
     disk::{layout::holds_etcd_data, pending_root::PendingRoot, refusal},
-    os::blocking::on_thread,
+    os::{blocking::on_thread, random_u64},
     runtime::start_error::StartError,
 };
 
@@ -42,6 +42,25 @@ fn conditions(config: &ServerConfig) -> RootConditions {
 pub(super) async fn prepare(config: &ServerConfig) -> Result<Option<Bytes>, StartError> {
     let config = config.clone();
     on_thread(move || update_file(&config)).await
+}
+
+/// Makes a new cluster enable authentication, even if the options name no root password. The
+/// password is then random and is discarded, so root can log in only with a certificate.
+///
+/// # Errors
+/// [`StartError::Disk`] if the hash cannot be stored.
+pub async fn require_authentication(config: &ServerConfig) -> Result<(), StartError> {
+    if config.options.has_root_password() {
+        return Ok(());
+    }
+    let data_dir = config.data_dir.clone();
+    let cost = config.bcrypt_cost;
+    on_thread(move || {
+        let password = format!("{:016x}{:016x}{:016x}", random_u64(), random_u64(), random_u64());
+        let hash = bcrypt::hash(password, cost).map_err(|error| refusal(&data_dir, &error))?;
+        Ok(PendingRoot::of(&data_dir).write(hash.as_bytes())?)
+    })
+    .await
 }
 
 /// As [`prepare`], but uses only the stored hash: a password in a pipe cannot be read twice.
