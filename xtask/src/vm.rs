@@ -19,7 +19,7 @@ use crate::tools::need;
 pub(crate) const TOOLS: &[&str] =
     &["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"];
 
-const STEPS: [&str; 5] = ["package", "etcd", "memory", "containers", "kubernetes"];
+const STEPS: [&str; 6] = ["package", "production", "etcd", "memory", "containers", "kubernetes"];
 
 /// Only catches hangs.
 const STEP_TIME_MAX: Duration = Duration::from_secs(90 * 60);

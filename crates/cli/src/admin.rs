@@ -1,6 +1,7 @@
-//! Commands that inspect and change a running cluster.
+//! Commands that set up, inspect and change a cluster.
 
 mod audit_files;
+pub(crate) mod init;
 pub(crate) mod member;
 pub(crate) mod move_leader;
 mod queues;

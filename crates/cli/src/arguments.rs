@@ -38,6 +38,7 @@ pub(crate) struct Arguments {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     Cluster(daemons::cluster::ClusterArgs),
+    Init(admin::init::InitArgs),
     Server(Box<daemons::server::ServerArgs>),
     Etcd(daemons::etcd::EtcdArgs),
     Put(keys::kv::PutArgs),

@@ -61,6 +61,7 @@ fn describe(error: &anyhow::Error) -> String {
 fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Cluster(args) => block_on(daemons::cluster::run(args)),
+        Command::Init(args) => block_on(done(admin::init::run(args))),
         Command::Server(args) => serve(daemons::server::run(*args)),
         Command::Etcd(args) => serve(daemons::etcd::run(args)),
         Command::Put(args) => block_on(done(keys::kv::put(args))),

@@ -3,7 +3,7 @@
 use clap::{Command, builder::StyledStr};
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Server", &["cluster", "server", "etcd", "coord", "tracing-server"]),
+    ("Server", &["cluster", "init", "server", "etcd", "coord", "tracing-server"]),
     ("Key", &["put", "get", "del", "txn", "watch", "lease", "lock", "elect", "client"]),
     ("Monitoring", &["status", "ui", "top", "who", "usage", "log"]),
     ("Administration", &["member", "move-leader", "compact", "quota", "auth", "user", "role"]),

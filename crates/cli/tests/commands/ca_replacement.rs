@@ -1,10 +1,12 @@
-//! Follows the security guide's procedure for replacing the CA, with a folder for each machine.
+//! Replaces an outside CA in the security guide's three steps, with a folder for each machine.
 
 use std::{fs, path::PathBuf, time::Duration};
 
+use kvraft_harness::Authority;
+
 use crate::{
     nodes::{Node, assert_fails, first_members, nodes, text},
-    shell::{code_blocks, run_script, substitute},
+    shell::run_script,
 };
 
 /// Three servers and a client, by the names in their certificates.
@@ -12,12 +14,6 @@ const MACHINES: [&str; 4] = ["a", "b", "c", "root"];
 
 /// The guide promises that new connections use changed files after this time.
 const RELOAD_TIME: Duration = Duration::from_secs(1);
-
-/// Returns the guide's shell block that contains `words`.
-fn step(words: &str) -> String {
-    let blocks = code_blocks("docs/guides/security.md", "sh");
-    blocks.into_iter().find(|block| block.contains(words)).unwrap()
-}
 
 struct Site {
     root: PathBuf,
@@ -29,10 +25,12 @@ impl Site {
     fn new() -> Self {
         let servers = nodes("ca-replacement", 3);
         let root = servers[0].data.parent().unwrap().to_path_buf();
-        let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3"].map(|host| (host, "127.0.0.1"));
-        let old = substitute(&step("openssl x509 -req"), &hosts);
-        let new = substitute(&old, &[("CN=kvraft-ca", "CN=kvraft-ca-2")]);
-        run_script(&root, &format!("{old}mkdir new\ncd new\n{new}"));
+        for (folder, name) in [(".", "old CA"), ("new", "new CA")] {
+            let authority = Authority::create(&root.join(folder), name).unwrap();
+            for machine in MACHINES {
+                authority.issue(machine).unwrap();
+            }
+        }
         for name in MACHINES {
             fs::create_dir(root.join(name)).unwrap();
             run_script(&root, &format!("cp ca.crt {name}.crt {name}.key {name}/"));
@@ -78,9 +76,7 @@ impl Site {
     }
 
     /// Runs a step on all machines. The cluster must serve midway and afterwards.
-    fn change_files(&mut self, words: &str) {
-        let script = substitute(&step(words), &[("sudo ", ""), ("/etc/kvraft/", "$name/")]);
-        let script = script.replace("-o kvraft ", "");
+    fn change_files(&mut self, script: &str) {
         for machines in [&MACHINES[..1], &MACHINES[1..]] {
             for name in machines {
                 run_script(&self.root, &format!("name={name}\n{script}"));
@@ -91,24 +87,14 @@ impl Site {
             self.restart_and_put(0);
         }
     }
-
-    /// Runs a step in the environment of the production guide.
-    fn check(&self, words: &str) {
-        let urls: Vec<_> = self.servers.iter().map(|it| format!("https://{}", it.client)).collect();
-        let files = "KVRAFT_CACERT=root/ca.crt KVRAFT_CERT=root/root.crt KVRAFT_KEY=root/root.key";
-        let script = format!("export KVRAFT_ENDPOINTS={} {files}\n{}", urls.join(","), step(words));
-        run_script(&self.root, &script);
-    }
 }
 
 #[test]
 fn cluster_serves_at_each_step_and_then_rejects_the_old_ca() {
     let mut site = Site::new();
-    site.change_files("cat new/ca.crt");
-    site.check("status --cert new/");
-    site.change_files("new/$name.crt");
-    site.check("status --cacert new/");
-    site.change_files("600 new/ca.crt");
+    site.change_files("cat new/ca.crt >>$name/ca.crt");
+    site.change_files("cp new/$name.crt new/$name.key $name/");
+    site.change_files("cp new/ca.crt $name/");
 
     let [new_ca, ..] = site.files("new", "root");
     let [_, old_cert, old_key] = site.files(".", "root");

@@ -24,6 +24,7 @@ mod findings;
 mod fixtures;
 mod follow;
 mod hints;
+mod init;
 mod interfaces;
 mod lost_records;
 #[cfg(target_os = "linux")]

@@ -97,35 +97,43 @@ fn the_load_generator_logs_in_over_tls() {
     assert_fails(&server.execute(&stranger), &["unknown authority"]);
 }
 
-/// Runs the commands of the security guide, with loopback addresses for its three hosts.
+/// Certificates as an operator makes them with OpenSSL's defaults.
+const OPENSSL_RECIPE: &str = r#"
+openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -subj /CN=kvraft-ca -keyout ca.key -out ca.crt
+issue() {
+  printf '%s\n' "extendedKeyUsage=$2" ${3:+"subjectAltName=$3"} > $1.ext
+  openssl req -newkey rsa:2048 -nodes -subj /CN=$1 -keyout $1.key |
+    openssl x509 -req -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -extfile $1.ext -out $1.crt
+}
+for name in a b c; do issue $name serverAuth,clientAuth IP:127.0.0.1,DNS:$name.example.org; done
+issue root clientAuth
+"#;
+
 #[test]
-fn documented_certificates_secure_a_cluster() {
-    let guide = include_str!("../../../../docs/guides/security.md");
-    let recipe = guide.split("```").find(|block| block.contains("openssl x509 -req")).unwrap();
-    let recipe = recipe.strip_prefix("sh").unwrap();
-    let recipe =
-        (1..=3).fold(recipe.to_owned(), |it, n| it.replace(&format!("10.0.0.{n}"), "127.0.0.1"));
+fn documented_settings_secure_a_cluster_with_an_outside_ca() {
+    let blocks = crate::shell::code_blocks("docs/guides/security.md", "toml");
+    let settings = blocks.iter().find(|block| block.contains("peer-cert-file")).unwrap();
     let mut nodes = nodes("secure-recipe", 3);
     let directory = nodes[0].data.parent().unwrap().to_path_buf();
-    success(&Command::new("sh").args(["-ec", &recipe]).current_dir(&directory).output().unwrap());
+    let mut recipe = Command::new("sh");
+    success(&recipe.args(["-ec", OPENSSL_RECIPE]).current_dir(&directory).output().unwrap());
 
     let path = |name: &str| text(&directory.join(name)).to_owned();
     let ca = path("ca.crt");
     let members = first_members(&nodes);
     for (node, name) in nodes.iter_mut().zip(["a", "b", "c"]) {
-        let cert = path(&format!("{name}.crt"));
-        let key = path(&format!("{name}.key"));
-        let flags = [
-            &["--initial-cluster-token", "prod", "--initial-cluster", &members][..],
-            &["--cert-file", &cert, "--key-file", &key, "--trusted-ca-file", &ca],
-            &["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-trusted-ca-file", &ca],
-            &["--peer-cert-allowed-cn", "a,b,c"],
-        ]
-        .concat();
-        let check =
-            ["server", "--check-config", "--name", &node.name, "--data-dir", text(&node.data)];
-        let listen = ["--listen-client", &node.client, "--listen-peer", &node.peer];
-        let checked = run(&[&check[..], &listen, &flags].concat());
+        let config = path(&format!("{name}.toml"));
+        let own = format!(
+            "name = {:?}\ndata-dir = {:?}\nlisten-client = {:?}\nlisten-peer = {:?}\n",
+            node.name,
+            text(&node.data),
+            node.client,
+            node.peer
+        );
+        fs::write(&config, own + &settings.replace("\"a.", &format!("\"{name}."))).unwrap();
+        let flags =
+            ["--config", &config, "--initial-cluster-token", "prod", "--initial-cluster", &members];
+        let checked = run(&[&["server", "--check-config"][..], &flags].concat());
         assert!(checked.status.success() && checked.stderr.is_empty(), "{checked:?}");
         node.start(&flags);
     }
