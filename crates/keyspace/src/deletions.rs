@@ -109,6 +109,43 @@ pub async fn find(
     Ok(Deletions { newest, has_more: has_more || !kept.is_empty(), after_revision })
 }
 
+/// The recent deletions of one key.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct KeyDeletions {
+    /// The revisions of the newest deletions, oldest first.
+    pub revisions: VecDeque<i64>,
+    /// `revisions` has every deletion after this revision.
+    pub after_revision: i64,
+}
+
+/// Finds the deletions of `key` among `revisions`. The server reads its history up to `current`,
+/// the cluster's revision, so the search goes back from there only as far as [`find`] does.
+pub async fn of_key(
+    client: &Client,
+    key: &Bytes,
+    revisions: RangeInclusive<i64>,
+    current: i64,
+) -> Result<KeyDeletions> {
+    let (first, last) = revisions.into_inner();
+    let count = if is_kvraft(client).await { REVISION_COUNT_MAX } else { ETCD_REVISION_COUNT_MAX };
+    let oldest = oldest_revision(client, key, current).await?;
+    let after_revision = oldest.max(current - count).max(first - 1);
+    let mut found = KeyDeletions { revisions: VecDeque::new(), after_revision };
+    if after_revision >= last {
+        return Ok(found);
+    }
+    let searched = after_revision + 1..=last;
+    let mut deleted = pin!(client.past_deletions(key.clone(), Bytes::new(), searched, 0));
+    while let Some(record) = deleted.try_next().await.context("cannot read the history")? {
+        found.revisions.push_back(record.mod_revision);
+        if found.revisions.len() > LISTED_COUNT_MAX {
+            found.after_revision = found.revisions.pop_front().unwrap_or(after_revision);
+        }
+    }
+    Ok(found)
+}
+
 /// The newest revision of a live key, or 1. Older etcd releases report the end of the history too
 /// early, so the search waits at least for that put.
 async fn newest_put(

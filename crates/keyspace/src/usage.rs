@@ -28,7 +28,7 @@ use kvraft_client::{
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
 };
 
-pub use self::tally::{Row, Size, Tally};
+pub use self::tally::{NAME_SIZE_BYTES_MAX, Row, Size, Tally};
 use crate::{
     Pages,
     history::{ETCD_REVISION_COUNT_MAX, is_kvraft, oldest_revision},

@@ -15,7 +15,7 @@ use super::{
 const DEPTH_MAX: usize = 8;
 
 /// Longer keys are truncated, and longer folders count only towards their ancestors.
-const NAME_SIZE_BYTES_MAX: usize = 1024;
+pub const NAME_SIZE_BYTES_MAX: usize = 1024;
 
 /// The space that a folder or a key uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -170,6 +170,27 @@ impl Tally {
     pub fn largest_keys(&self, count: usize) -> Vec<Row<'_>> {
         let names = self.keys.entries.keys().chain(self.live_keys.entries.keys());
         let mut rows: Vec<_> = names.filter_map(|name| Some(row(name, self.key(name)?))).collect();
+        sort(&mut rows);
+        rows.dedup_by_key(|row| row.name);
+        rows.truncate(count);
+        rows
+    }
+
+    /// The largest folders and keys directly below `prefix`, largest first. They may have been
+    /// deleted.
+    #[must_use]
+    pub fn largest_children(&self, prefix: &[u8], count: usize) -> Vec<Row<'_>> {
+        let is_child = |name: &[u8]| {
+            let is_separator = |byte: &u8| self.options.separators.contains(byte);
+            name.strip_prefix(prefix).is_some_and(|rest| !rest.iter().any(is_separator))
+        };
+        let folders = self.folders.iter().flat_map(|table| &table.entries);
+        // A folder's name ends with a separator.
+        let folders = folders.filter(|(name, _)| is_child(&name[..name.len() - 1]));
+        let mut rows: Vec<_> = folders.map(|(name, entry)| row(name, Size::of(entry))).collect();
+        let keys = self.keys.entries.keys().chain(self.live_keys.entries.keys());
+        let keys = keys.filter(|name| is_child(name));
+        rows.extend(keys.filter_map(|name| Some(row(name, self.key(name)?))));
         sort(&mut rows);
         rows.dedup_by_key(|row| row.name);
         rows.truncate(count);

@@ -35,6 +35,9 @@ fn folders_sum_live_and_earlier_versions() {
     let folders = ["a/ 2 110 1500", "a/b/c/ 1 100 1000", "a/gone/ 0 0 500", "\\xff/ 1 2 0"];
     assert_eq!(summary(&all.largest_folders(9)), folders);
     assert_eq!(summary(&all.largest_keys(2)), ["a/b/c/1 1 100 1000", "a/gone/1 0 0 500"]);
+    let children = ["a/b/ 1 100 1000", "a/gone/ 0 0 500", "a/x:y 1 10 0"];
+    assert_eq!(summary(&all.largest_children(b"a/", 9)), children);
+    assert_eq!(summary(&all.largest_children(b"\xff/", 9)), ["\\xff/ 1 2 0"]);
     assert_eq!(all.folder(b"a/b/"), all.folder(b"a/b/c/"));
     assert_eq!(all.folder(b"").map(|size| size.total_bytes()), Some(1612));
 
