@@ -10,10 +10,11 @@ use kvraft_ports::{free_address, free_ports};
 use kvraft_trace::run::runs_of;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
+use crate::conformance::Go;
 use crate::processes::Guard;
 use crate::run::{build_debug, npm, output, run, wait_for};
 
-pub(crate) const TOOLS: &[&str] = &["chromium", "etcdctl", "npm"];
+pub(crate) const TOOLS: &[&str] = &["chromium", "etcdctl", "go", "npm", "openssl"];
 
 /// Runs the tests against `binary`. `arguments` are passed to Playwright.
 pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> Result<()> {
@@ -24,6 +25,7 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     record_servers(binary, &inputs)?;
     let mut tests = playwright(root, binary)?;
     run(&mut npm(&root.join("tests/browser"), "run --silent lint"))?;
+    tests.env("ETCD", Go::find(root)?.etcd()?);
     run(tests.args(arguments).env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))
 }
 

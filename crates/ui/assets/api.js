@@ -22,27 +22,51 @@
  * @typedef {{ liveBytes: number, historyBytes: number | null, isExact: boolean }} Size
  * @typedef {{ key: string, isFolder: boolean, count: number, revision: number,
  *   size: Size | null }} Entry
- * @typedef {{ entries: Entry[], count: number, next: string | null, revision: number,
- *   isStale: boolean,
+ * @typedef {{ entries: Entry[], count: number, next: string | null, hasSmaller: boolean,
+ *   revision: number, isStale: boolean,
  *   measured: { size: Size | null, revision: number, warning: string | null } | null }} Listing
  * @typedef {{ step: string, done: number, total: number, isFinished: boolean }} Progress
- * @typedef {{ keys: string[], searchedCount: number, next: string | null,
+ * @typedef {{ keys: string[], searchedCount: number, next: string | null, revision: number,
  *   isStale: boolean }} Matches
- * @typedef {{ revision: number, createRevision: number, version: number, value: string,
- *   sizeBytes: number, lease: string | null, yaml: string | null, isHidden: boolean }} Version
- * @typedef {{ revision: number, versions: Version[], isCompacted: boolean, isStale: boolean,
+ * @typedef {{ key: string } | { prefix: string } | { range: { start: string, end: string } }} Grant
+ * @typedef {{ kind: "version", revision: number, createRevision: number, version: number,
+ *   value: string, sizeBytes: number, lease: string | null, yaml: string | null,
+ *   isHidden: boolean }} Version
+ * @typedef {Version | { kind: "deletion", revision: number }} KeyEvent
+ * @typedef {{ kind: "known" | "more" | "compacted" | "unsearched" }
+ *   | { kind: "searched", after: number }} Rest
+ * @typedef {{ revision: number, events: KeyEvent[], rest: Rest, isStale: boolean,
  *   lease: { id: string, ttl: [number, number] | null } | null }} KeyHistory
  * @typedef {{ revision: number, isDelete: boolean, timeMs: number, client: string,
  *   user: string }} Change
  * @typedef {{ changes: Change[], isSupported: boolean, isDenied: boolean }} Writers
  * @typedef {{ session: { user: string | null, isWritable: boolean }, cluster: Overview,
- *   list: Listing, readable: { prefixes: string[], keys: string[] }, key: KeyHistory,
+ *   list: Listing, readable: Grant[], key: KeyHistory,
  *   measure: Progress, search: Matches, value: { value: string },
  *   recreate: { outcome: "created" | "leaseEnded" | "exists" },
  *   writers: Writers, write: { isWritten: boolean }, fault: Local }} Responses
  */
 
+/**
+ * The selection of the Keys tab, as bytes. Unless `end` is empty, it and `start` limit the keys to
+ * a range.
+ * @typedef {{ prefix: string, find: string, key: string, start: string, end: string }} Place
+ * @typedef {(change: Partial<Place>) => void} Navigate
+ */
+
+/** @type {Place} */
+export const NOWHERE = { prefix: "", find: "", key: "", start: "", end: "" };
+
+/** The fields that select the keys of a listing or a search. @param {Place} place */
+export const scopeOf = ({ prefix, start, end }) => ({
+  prefix: btoa(prefix),
+  range: end ? { start: btoa(start), end: btoa(end) } : null,
+});
+
 export class DeniedError extends Error {}
+
+/** The request may have taken effect, or may still do so. */
+export class UnconfirmedError extends Error {}
 
 /**
  * @template {keyof Responses} Name
@@ -53,12 +77,15 @@ export class DeniedError extends Error {}
 export async function call(name, request = null) {
   const options = { method: "POST", body: JSON.stringify(request) };
   const response = await fetch(`api/${name}`, options).catch(() => {
-    throw new Error("kvraft ui has stopped. Start it again, and open its new address.");
+    throw new UnconfirmedError("kvraft ui has stopped. Start it again, and open its new address.");
   });
   if (!response.ok) throw new Error((await response.text()) || response.statusText);
   const result = await response.json();
-  if (result.error) throw result.isDenied ? new DeniedError(result.error) : new Error(result.error);
-  return result;
+  if (!result.error) return result;
+  if (result.kind === "denied") throw new DeniedError(result.error);
+  throw result.kind === "unconfirmed"
+    ? new UnconfirmedError(result.error)
+    : new Error(result.error);
 }
 
 /** @param {unknown} error */

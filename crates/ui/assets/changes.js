@@ -2,10 +2,9 @@
 // folded.
 
 import { diff } from "./diff.js";
-import { make } from "./dom.js";
-import { counted, formatCount, showText } from "./text.js";
+import { button, make } from "./dom.js";
+import { counted, showText } from "./text.js";
 
-const LINE_COUNT_MAX = 60;
 const CONTEXT_LINE_COUNT = 2;
 /** The number of changes that are shown in one line. */
 const MARK_COUNT_MAX = 40;
@@ -17,14 +16,14 @@ const CHANGE_LENGTH = 1_000;
 
 /** @typedef {{ kind: string, text: string, other?: string }} Line */
 
-/** Returns null if the lines are equal. @type {(before: string[], after: string[]) => Element | null} */
-export function showChanges(before, after) {
+/** Returns no lines if both are equal. @type {(before: string[], after: string[]) => Line[]} */
+export function changedLines(before, after) {
   const hunks = diff(before, after);
-  if (hunks.length === 1) return null;
+  if (hunks.length === 1) return [];
   /** @type {(kind: string, texts: string[], others?: string[]) => Line[]} */
   const lines = (kind, texts, others) =>
     texts.map((text, at) => ({ kind, text, other: others?.[at] }));
-  const all = hunks.flatMap(({ same, removed, added }, index) => {
+  return hunks.flatMap(({ same, removed, added }, index) => {
     const head = index === 0 ? 0 : CONTEXT_LINE_COUNT;
     const tail = index === hunks.length - 1 ? 0 : CONTEXT_LINE_COUNT;
     const context = lines("same", same);
@@ -32,20 +31,17 @@ export function showChanges(before, after) {
     if (foldedCount > 0) context.splice(head, foldedCount, { kind: "skipped", text: "⋯" });
     return [...context, ...lines("removed", removed, added), ...lines("added", added, removed)];
   });
-  return showLines(all);
 }
 
-/** @param {Line[]} lines */
-export function showLines(lines) {
-  const rows = lines
-    .slice(0, LINE_COUNT_MAX)
-    .map((line) => make(`div.${line.kind}`, {}, ...parts(line)));
+/** Shows the first `count` lines. @type {(lines: Line[], count: number, showMore: () => void) => Element} */
+export function showLines(lines, count, showMore) {
+  const rows = lines.slice(0, count).map((line) => make(`div.${line.kind}`, {}, ...parts(line)));
   const rest = lines.length - rows.length;
   return make(
     "pre.diff",
     {},
     ...rows,
-    rest > 0 && make("div.skipped", {}, `${formatCount(rest)} more lines`),
+    rest > 0 && make("div.skipped", {}, button(counted(rest, "more line"), showMore)),
   );
 }
 

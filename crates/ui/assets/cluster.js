@@ -1,10 +1,12 @@
 // The Cluster tab: key figures, findings, members, plots, and the busiest prefixes and clients.
 
 /** @import { Finding, Local, Member, Overview, Rate } from "./api.js" */
-import { call, messageOf } from "./api.js";
-import { button, byId, fact, hint, make, meter, render } from "./dom.js";
+import { byId, fact, hint, make, meter, render } from "./dom.js";
+import { Faults } from "./faults.js";
 import { Plot } from "./plot.js";
 import { counted, formatBytes, formatCount, formatLatency, formatRate, showKey } from "./text.js";
+
+const NO_WRITE_LATENCY = "Servers time their writes only with the setting metrics=extensive.";
 
 const throughput = new Plot(byId("throughput"), {
   title: "Throughput",
@@ -28,6 +30,17 @@ const latency = new Plot(byId("latency"), {
   ],
 });
 
+/** The overview that is shown. @type {Overview} */
+let shown;
+const faults = new Faults(
+  () => showCluster(shown),
+  (local) => (shown.local = local),
+);
+
+/** @type {(local: Local | null, member: Member | undefined) => Local["servers"][number] | undefined} */
+const processOf = (local, member) =>
+  local?.servers.find(({ number }) => number.toString(16) === member?.id);
+
 /** @param {Finding} finding */
 const toneOf = ({ severity }) => (severity === "critical" ? "bad" : "warning");
 
@@ -47,11 +60,12 @@ export function health({ members, findings: [first], unchecked }) {
 
 /** @param {Overview} overview */
 export function showCluster(overview) {
+  shown = overview;
   const { members, leader, term, revision, findings, points, top, local, metricsError } = overview;
   const voters = members.filter(({ isVoter }) => isVoter);
   const upCount = voters.filter(({ role }) => role !== "unreachable").length;
-  const reporter =
-    members.find(({ name }) => name === leader) ?? members.find(({ status }) => status);
+  const leading = members.find(({ name }) => name === leader);
+  const reporter = leading ?? members.find(({ status }) => status);
   const keyCount = reporter?.gauges.etcd_debugging_mvcc_keys_total;
   const isKnown = members.some(({ status }) => status);
   /** @type {(name: string, value: string) => Element} */
@@ -67,10 +81,11 @@ export function showCluster(overview) {
   );
   showFindings(overview);
   render(byId("members"), ...members.map((member) => card(member, overview)));
-  render(byId("faults"), ...(local ? clusterFaults(local, leader !== null) : []));
+  render(byId("faults"), ...(local ? faults.ofCluster(local, processOf(local, leading)) : []));
   const noMetrics = metricsError && `cannot read /metrics: ${metricsError}`;
   throughput.update(points, noMetrics ?? "no data yet");
-  latency.update(points, noMetrics ?? "no requests yet");
+  const lacksWrites = !noMetrics && points.every(({ writeLatency }) => writeLatency === null);
+  latency.update(points, noMetrics ?? "no requests yet", lacksWrites ? NO_WRITE_LATENCY : "");
   const tables = top
     ? [
         busiest("prefixes", top.prefixes, top.error, (name) =>
@@ -113,7 +128,7 @@ function card(member, { members, local, term, findings }) {
   const { id, name, address, status, error, lag } = member;
   const { syncSeconds, roundTripSeconds } = member.latency;
   const own = findings.filter(({ memberIds }) => memberIds.includes(id));
-  const process = local?.servers.find(({ number }) => number.toString(16) === id);
+  const process = processOf(local, member);
   const cutOff = members.filter((other) =>
     local?.blocked.some(
       (link) => link.map((number) => number.toString(16)).join() === `${id},${other.id}`,
@@ -154,14 +169,7 @@ function card(member, { members, local, term, findings }) {
       make(
         "div.actions",
         {},
-        process.state === "down"
-          ? fault("Restart", `restart ${process.number}`)
-          : fault("Kill", `kill ${process.number}`),
-        process.state === "paused"
-          ? fault("Resume", `resume ${process.number}`)
-          : fault("Pause", `pause ${process.number}`, process.state === "running"),
-        local.has_proxies &&
-          fault("Partition", `isolate ${process.number}`, cutOff.length < members.length - 1),
+        ...faults.ofServer(local, process, cutOff.length < members.length - 1),
       ),
   );
 }
@@ -190,32 +198,6 @@ function scrub({ gauges }) {
     `${progress}, `,
     make("span.warning", {}, `${found} damaged, ${repaired} repaired`),
   );
-}
-
-/** @type {(local: Local, hasLeader: boolean) => Element[]} */
-const clusterFaults = ({ has_proxies, servers, blocked }, hasLeader) => [
-  fault("Kill the leader", "kill leader", hasLeader),
-  fault(
-    "Restart all",
-    "restart all",
-    servers.some(({ state }) => state === "down"),
-  ),
-  has_proxies
-    ? fault("Heal partitions", "heal", blocked.length > 0)
-    : hint("Partitions need Linux and kvraft cluster --proxy"),
-];
-
-/** A button that injects a fault into the local cluster. @type {(label: string, words: string, isEnabled?: boolean) => Element} */
-function fault(label, words, isEnabled = true) {
-  const inject = async () => {
-    const result = byId("fault-result");
-    result.textContent = `${words}…`;
-    result.textContent = await call("fault", words).then(
-      ({ message }) => `Injected: ${message}`,
-      messageOf,
-    );
-  };
-  return button(label, inject, { disabled: !isEnabled });
 }
 
 /** @type {(what: string, rates: Rate[], error: string | null, show: (name: string) => Element) => Element} */

@@ -1,7 +1,8 @@
 // Builds and updates elements. Strings always become text nodes, never markup.
 
 /** @typedef {Node | string | false | null | undefined} Child */
-/** @typedef {Record<string, string | number | boolean | null | undefined | (() => unknown)>} Attributes */
+/** @typedef {(event: MouseEvent) => unknown} Handler */
+/** @typedef {Record<string, string | number | boolean | null | undefined | Handler>} Attributes */
 
 const SVG_NAMES = /^(svg|path|line|text|circle)$/;
 
@@ -25,7 +26,7 @@ export function make(selector, attributes = {}, ...children) {
   return element;
 }
 
-/** @type {(label: string, onclick: () => unknown, attributes?: Attributes) => Element} */
+/** @type {(label: string, onclick: Handler, attributes?: Attributes) => Element} */
 export const button = (label, onclick, attributes) =>
   make("button", { type: "button", onclick, ...attributes }, label);
 

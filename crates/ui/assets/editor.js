@@ -1,30 +1,54 @@
 // The editor of a new or an existing key.
 
 /** @import { Version } from "./api.js" */
-import { call, messageOf } from "./api.js";
+import { isRepeated } from "./actions.js";
+import { UnconfirmedError, call, messageOf } from "./api.js";
 import { diff } from "./diff.js";
 import { byId, field } from "./dom.js";
 import { asText, toBytes, toText } from "./text.js";
 
 /** The editor's content when it was opened, or null while it is closed. @type {string | null} */
 let initial = null;
+/** Whether a save has failed in a way that may still write the key. */
+let isUnconfirmed = false;
 
 const content = () => JSON.stringify([field("editor-key").value, field("editor-value").value]);
 const hasDraft = () => initial !== null && initial !== content();
 
+export const isSaving = () => field("editor-save").disabled;
+
+/** Locks the editor during a save, whose result closes it or appears in it. @param {boolean} isSaving */
+function setSaving(isSaving) {
+  for (const id of ["editor-save", "editor-cancel", "create"]) field(id).disabled = isSaving;
+  for (const id of ["editor-key", "editor-value"]) field(id).readOnly = isSaving;
+  byId("editor-progress").textContent = isSaving ? "Saving…" : "";
+}
+
 addEventListener("beforeunload", (event) => {
-  if (hasDraft()) event.preventDefault();
+  if (hasDraft() || isSaving()) event.preventDefault();
 });
+
+// A double click must not overwrite the change that its first click has just reported.
+byId("editor-save").onclick = (event) => !isRepeated(event);
 
 function close() {
   initial = null;
+  isUnconfirmed = false;
   byId("editor").hidden = true;
   delete byId("detail").dataset.editing;
 }
 
-/** Closes the editor, unless the user wants to keep unsaved changes. Returns whether it is closed. */
+/** Closes the editor, unless it is saving or the user keeps its draft. Returns whether it is closed. */
 export function closeEditor() {
-  if (hasDraft() && !confirm("Discard your unsaved changes?")) return false;
+  if (isSaving()) {
+    byId("editor-progress").textContent = "Saving… Wait for the result before you leave this key.";
+    byId("editor-progress").scrollIntoView({ block: "nearest" });
+    return false;
+  }
+  const question = isUnconfirmed
+    ? "Your last save was not confirmed, and may still take effect. Close the editor?"
+    : "Discard your unsaved changes?";
+  if (hasDraft() && !confirm(question)) return false;
   close();
   return true;
 }
@@ -72,25 +96,45 @@ export function openEditor(key, seen, onSaved) {
   (seen ? input : name).focus();
 
   const write = seen ? replacer(seen, save) : create;
-  const submit = async () => {
-    const target = seen ? key : toBytes(name.value);
-    const value = text === null ? atob(input.value) : toBytes(restoreLineEnds(text, input.value));
-    const problem = await write(btoa(target), btoa(value));
-    if (problem) return problem;
-    close();
-    await onSaved(target);
-    return "";
-  };
   byId("editor-cancel").onclick = closeEditor;
   byId("editor").onsubmit = async (event) => {
     event.preventDefault();
-    // A double click must not overwrite the change that its first click has just reported.
-    save.disabled = true;
-    byId("editor-problem").textContent = await submit().catch((error) =>
-      error instanceof DOMException ? "Not saved: this is not valid base64." : messageOf(error),
-    );
-    setTimeout(() => (save.disabled = false), 500);
+    if (isSaving()) return;
+    const target = seen ? key : toBytes(name.value);
+    const encode = () =>
+      btoa(text === null ? atob(input.value) : toBytes(restoreLineEnds(text, input.value)));
+    setSaving(true);
+    byId("editor-problem").textContent = "";
+    const problem = await attempt(write, btoa(target), encode).catch(describeFailure);
+    setSaving(false);
+    byId("editor-problem").textContent = problem;
+    if (problem) return;
+    close();
+    await onSaved(target);
   };
+}
+
+/** Returns the reason why the key lacks the value, or "". @type {(write: Write, key: string, encode: () => string) => Promise<string>} */
+async function attempt(write, key, encode) {
+  const value = encode();
+  const problem = await write(key, value).catch((error) => {
+    isUnconfirmed ||= error instanceof UnconfirmedError;
+    throw error;
+  });
+  if (!problem || !isUnconfirmed) return problem;
+  // The conflicting change may be the earlier attempt.
+  const { events, revision } = await call("key", { key, isRevealed: true });
+  const isStored = events.some(
+    (it) => it.kind === "version" && it.revision === revision && it.value === value,
+  );
+  return isStored ? "" : problem;
+}
+
+/** @param {unknown} error */
+function describeFailure(error) {
+  if (error instanceof DOMException) return "Not saved: this is not valid base64.";
+  if (!isUnconfirmed) return `Not saved: ${messageOf(error)}`;
+  return `The save was not confirmed, and may still take effect. It is safe to try again. Cause: ${messageOf(error)}`;
 }
 
 /** Takes base64, and returns the reason why nothing was written, or "". @typedef {(key: string, value: string) => Promise<string>} Write */
@@ -121,7 +165,7 @@ function replacer(seen, save) {
       const request = { key, expected: revision, action: { put: value } };
       if ((await call("write", request)).isWritten) return "";
     }
-    const latest = await call("key", { key, known: Number.MAX_SAFE_INTEGER });
+    const latest = await call("key", { key });
     [isDeleted, mayBePermanent] = [latest.revision === 0, false];
     if (!isDeleted) [revision, lease] = [latest.revision, latest.lease?.id ?? null];
     save.textContent = isDeleted ? "Create again" : `Overwrite revision ${revision}`;

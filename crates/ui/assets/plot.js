@@ -13,6 +13,8 @@ export class Plot {
   points = [];
   /** The reason why there is nothing to plot. */
   emptyText = "";
+  /** The reason why a series is missing, or "". */
+  footnote = "";
   /** @type {number | null} */
   pointerX = null;
 
@@ -32,9 +34,9 @@ export class Plot {
     addEventListener("resize", () => this.draw());
   }
 
-  /** @type {(points: Point[], emptyText: string) => void} */
-  update(points, emptyText) {
-    Object.assign(this, { points, emptyText });
+  /** @type {(points: Point[], emptyText: string, footnote?: string) => void} */
+  update(points, emptyText, footnote = "") {
+    Object.assign(this, { points, emptyText, footnote });
     this.draw();
   }
 
@@ -134,6 +136,7 @@ export class Plot {
         { height: HEIGHT, role: "img", "aria-label": `${title} over time` },
         ...parts,
       ),
+      this.footnote && make("p.hint", {}, this.footnote),
     );
   }
 }

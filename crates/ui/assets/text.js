@@ -22,7 +22,7 @@ export const formatRate = (rate) => (rate < 10 ? String(+rate.toFixed(2)) : form
 export function formatBytes(size) {
   const power = Math.min(Math.floor(Math.log2(Math.max(size, 1)) / 10), 4);
   const number = size / 1024 ** power;
-  return `${+number.toFixed(number < 100 && power > 0 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  return `${+number.toFixed(power > 0 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
 /** @param {number} seconds */

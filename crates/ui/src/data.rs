@@ -6,6 +6,7 @@ use kvraft_client::{
     Client, Error,
     proto::etcdserverpb::{RangeRequest, RangeResponse},
 };
+use kvraft_keyspace::prefix_bounds;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Arbitrary bytes, which are base64 in JSON.
@@ -40,6 +41,45 @@ impl<'de> Deserialize<'de> for LeaseId {
         let id = u64::from_str_radix(&String::deserialize(deserializer)?, 16);
         id.map(|id| Self(id.cast_signed())).map_err(de::Error::custom)
     }
+}
+
+/// A range of keys. As in etcd's API, `end` is excluded, and `\0` means that there is no end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyRange {
+    pub(crate) start: Base64,
+    pub(crate) end: Base64,
+}
+
+/// The keys that a listing or a search reads.
+#[derive(Deserialize)]
+pub(crate) struct Scope {
+    pub(crate) prefix: Base64,
+    /// Excludes the keys outside this range, which the user may not read.
+    pub(crate) range: Option<KeyRange>,
+    /// The `next` of the previous response.
+    pub(crate) from: Option<Base64>,
+}
+
+impl Scope {
+    /// Returns the `key` and the `range_end` of a request. Check them with [`is_before`].
+    pub(crate) fn bounds(&self) -> (Bytes, Bytes) {
+        let (mut start, mut end) = prefix_bounds(&self.prefix.0);
+        if let Some(Base64(from)) = &self.from {
+            start = start.max(from.clone());
+        }
+        if let Some(range) = &self.range {
+            start = start.max(range.start.0.clone());
+            if range.end.0 != "\0" && is_before(&range.end.0, &end) {
+                end = range.end.0.clone();
+            }
+        }
+        (start, end)
+    }
+}
+
+/// Whether `key` comes before the end of a range.
+pub(crate) fn is_before(key: &[u8], range_end: &[u8]) -> bool {
+    range_end == b"\0" || key < range_end
 }
 
 /// A series of reads that all see the revision of the first.

@@ -19,7 +19,10 @@ use kvraft_keyspace::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::data::{Base64, LeaseId};
+use crate::{
+    data::{Base64, LeaseId},
+    errors::TOO_LARGE,
+};
 
 #[derive(Deserialize)]
 pub(crate) struct WriteRequest {
@@ -121,7 +124,7 @@ pub(crate) async fn recreate(client: &Client, draft: Draft) -> Result<Recreation
         recreation = match outcome {
             Outcome::Restore | Outcome::Unchanged => Recreation::Created,
             Outcome::LeaseEnded => Recreation::LeaseEnded,
-            Outcome::TooLarge => bail!("the value exceeds the server's request size limit"),
+            Outcome::TooLarge => bail!(TOO_LARGE),
             Outcome::Blocked | Outcome::Managed => {
                 bail!("`kvraft revert` skips this object. {}", note.map_or("", |it| &it.text))
             }

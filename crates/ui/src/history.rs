@@ -1,23 +1,27 @@
 //! One key: its value, lease, earlier versions and writers.
 //!
 //! Each earlier version is read at the revision before its successor. That costs one request per
-//! version, while a watch from the past would make the server scan all changes since then.
+//! version. Only a watch from the past finds a deletion, and it makes the server scan all changes
+//! since then. So the first request for a key ends at its creation.
 
 use std::{cmp::Reverse, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, bail};
 use futures::future::join_all;
 use kvraft_client::{
     Client, Code, Error,
     proto::{etcdserverpb::RangeRequest, kvraft::v1::ChangesRequest, mvccpb::KeyValue},
 };
-use kvraft_keyspace::kubernetes::{Object, is_secret};
+use kvraft_keyspace::{
+    deletions::{self, KeyDeletions},
+    kubernetes::{Object, is_secret},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::data::{Base64, LeaseId, Reader};
 
-const VERSION_COUNT_MAX: usize = 10;
+const EVENT_COUNT_MAX: usize = 10;
 
 /// Longer values are truncated, and are not decoded.
 const VALUE_SIZE_BYTES_MAX: usize = 2 << 20;
@@ -38,10 +42,12 @@ pub(crate) struct KeyRequest {
     key: Base64,
     /// Starts the history before this revision, instead of at the latest.
     before: Option<i64>,
-    /// Omits the versions up to this revision, which the page already has.
+    /// Omits the version or deletion with this revision, which the page has, and all before it.
     #[serde(default)]
     known: i64,
-    /// The lease of the version `known`. Some servers omit leases from a read without values.
+    /// The `revision` of the previous response.
+    seen: Option<i64>,
+    /// The lease of the version `seen`. Some servers omit leases from a read without values.
     known_lease: Option<LeaseId>,
     /// Whether the user has asked to see the data of a Secret.
     #[serde(default)]
@@ -54,11 +60,34 @@ pub(crate) struct KeyHistory {
     /// The key's modification revision, or 0 if it does not exist.
     revision: i64,
     /// Newest first.
-    versions: Vec<Version>,
-    /// Whether the version before the last one in `versions` has been compacted.
-    is_compacted: bool,
+    events: Vec<Event>,
+    rest: Rest,
     lease: Option<Lease>,
     is_stale: bool,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "kind", rename_all = "camelCase")]
+enum Event {
+    Version(Version),
+    Deletion { revision: i64 },
+}
+
+/// The history before the last event of a response.
+#[derive(Default, Serialize)]
+#[serde(tag = "kind", rename_all = "camelCase")]
+enum Rest {
+    /// It continues with the request's `known`.
+    #[default]
+    Known,
+    /// It has more versions.
+    More,
+    /// It has been compacted.
+    Compacted,
+    /// The key did not exist. It may have been deleted earlier.
+    Unsearched,
+    /// The key did not exist, and was not deleted after this revision.
+    Searched { after: i64 },
 }
 
 #[derive(Serialize)]
@@ -85,53 +114,88 @@ struct Lease {
     ttl: Option<(i64, i64)>,
 }
 
-pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHistory> {
-    let range =
-        |revision| RangeRequest { key: request.key.0.clone(), revision, ..Default::default() };
+pub(crate) async fn read(client: &Client, mut request: KeyRequest) -> Result<KeyHistory> {
     let mut reader = Reader::new(client);
-    let mut history = KeyHistory::default();
-    if let Some(latest) =
-        reader.range(RangeRequest { keys_only: true, ..range(0) }).await?.kvs.pop()
-    {
-        history.revision = latest.mod_revision;
-    }
-    history.is_stale = reader.is_stale;
-    // The page already has the latest version, so only its lease's TTL can have changed.
-    if request.before.is_none() && history.revision == request.known {
-        if let Some(LeaseId(id)) = request.known_lease {
-            history.lease = Some(read_lease(client, id).await);
+    let range = RangeRequest { key: request.key.0.clone(), keys_only: true, ..Default::default() };
+    let revision = reader.range(range).await?.kvs.pop().map_or(0, |latest| latest.mod_revision);
+    let mut history = KeyHistory { revision, is_stale: reader.is_stale, ..KeyHistory::default() };
+    let mut lease = request.known_lease;
+    // If the page has the latest version, only its lease's TTL can have changed.
+    if request.seen != Some(revision) {
+        // Revisions go back if the cluster was restored or recreated, or if this server lags.
+        if reader.revision < request.known || (1..request.known).contains(&revision) {
+            request.known = 0;
         }
-        return Ok(history);
+        history.rest = read_events(client, &mut reader, &request, &mut history.events).await?;
+        lease = match history.events.first() {
+            Some(Event::Version(version)) if version.revision == revision => version.lease,
+            _ => None,
+        };
     }
-    let mut revision = request.before.map_or(reader.revision, |before| before.saturating_sub(1));
+    if let Some(LeaseId(id)) = lease {
+        history.lease = Some(read_lease(client, id).await);
+    }
+    Ok(history)
+}
+
+/// Walks back through the history, and adds the versions and deletions to `events`.
+async fn read_events(
+    client: &Client,
+    reader: &mut Reader<'_>,
+    request: &KeyRequest,
+    events: &mut Vec<Event>,
+) -> Result<Rest> {
+    let KeyRequest { key: Base64(key), before, known, is_revealed, .. } = request;
+    let current = reader.revision;
+    let mut revision = before.map_or(current, |before| before.saturating_sub(1).min(current));
+    // A search needs a quorum, so it must not delay a stale value.
+    let may_search = before.is_some() || (*known > 0 && !reader.is_stale);
+    let mut found: Option<KeyDeletions> = None;
     let mut size_bytes = 0;
-    while revision > 0
-        && history.versions.len() < VERSION_COUNT_MAX
-        && size_bytes < VALUES_SIZE_BYTES_MAX
-    {
-        let record = match reader.range(range(revision)).await {
+    while revision > *known {
+        let range = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+        let record = match reader.range(range).await {
             Err(Error::Refused { code: Code::OutOfRange, message })
                 if message.contains("compacted") =>
             {
-                history.is_compacted = true;
-                break;
+                return Ok(Rest::Compacted);
             }
             result => result?.kvs.pop(),
         };
-        let Some(record) = record else { break };
-        if record.mod_revision == history.revision && record.lease != 0 {
-            history.lease = Some(read_lease(client, record.lease).await);
-        }
-        if record.mod_revision <= request.known {
+        if record.as_ref().is_some_and(|record| record.mod_revision == *known) {
             break;
         }
-        // Version 1 created the key, and ends its history.
-        revision = if record.version > 1 { record.mod_revision - 1 } else { 0 };
-        let version = to_version(&record, request.is_revealed);
-        size_bytes += version.size_bytes + version.yaml.as_ref().map_or(0, String::len);
-        history.versions.push(version);
+        let is_full = events.len() >= EVENT_COUNT_MAX || size_bytes >= VALUES_SIZE_BYTES_MAX;
+        if let Some(record) = record {
+            if is_full {
+                return Ok(Rest::More);
+            }
+            let version = to_version(&record, *is_revealed);
+            size_bytes += version.size_bytes + version.yaml.as_ref().map_or(0, String::len);
+            events.push(Event::Version(version));
+            revision = record.mod_revision - 1;
+            continue;
+        }
+        if !may_search || is_full {
+            return Ok(Rest::Unsearched);
+        }
+        let found = match &mut found {
+            Some(found) => found,
+            None => {
+                found.insert(deletions::of_key(client, key, known + 1..=revision, current).await?)
+            }
+        };
+        match found.revisions.pop_back() {
+            Some(deletion) => {
+                events.push(Event::Deletion { revision: deletion });
+                revision = deletion - 1;
+            }
+            None if found.after_revision == *known => break,
+            None => return Ok(Rest::Searched { after: found.after_revision }),
+        }
     }
-    Ok(history)
+    let is_known = *known > 0 && revision >= *known;
+    Ok(if is_known { Rest::Known } else { Rest::Unsearched })
 }
 
 fn to_version(record: &KeyValue, is_revealed: bool) -> Version {
@@ -160,16 +224,22 @@ fn to_version(record: &KeyValue, is_revealed: bool) -> Version {
 #[derive(Deserialize)]
 pub(crate) struct ValueRequest {
     key: Base64,
-    /// The modification revision that the key must have.
+    /// The modification revision of the version.
     revision: i64,
 }
 
 /// Reads a whole value for a download.
 pub(crate) async fn value(client: &Client, request: ValueRequest) -> Result<Base64> {
     let range = RangeRequest { key: request.key.0, ..RangeRequest::default() };
-    let record = Reader::new(client).range(range).await?.kvs.pop();
-    let record = record.filter(|record| record.mod_revision == request.revision);
-    Ok(Base64(record.context("the key has changed in the meantime; try again")?.value))
+    let mut reader = Reader::new(client);
+    // The latest version remains readable after a compaction of its revision.
+    for revision in [0, request.revision] {
+        let record = reader.range(RangeRequest { revision, ..range.clone() }).await?.kvs.pop();
+        if let Some(record) = record.filter(|record| record.mod_revision == request.revision) {
+            return Ok(Base64(record.value));
+        }
+    }
+    bail!("the cluster no longer has this version")
 }
 
 async fn read_lease(client: &Client, id: i64) -> Lease {

@@ -18,6 +18,8 @@
 
 mod data;
 mod edit;
+mod errors;
+mod grants;
 mod guard;
 pub mod health;
 mod history;

@@ -106,6 +106,9 @@ impl Monitor {
         probes.extend(added);
         state.learn(&probes);
         self.update_client(&state);
+        for probe in &mut probes {
+            probe.add_advice(state.is_address_right(&self.options, &probe.address));
+        }
 
         let local = LocalCluster::find(&state.ids, SAMPLE_FIND_TIMEOUT).await;
         self.examiner.lock().set_local_cluster(local.clone());
@@ -125,7 +128,12 @@ impl Monitor {
         let ids = self.state.lock().await.ids.clone();
         let found = LocalCluster::find(&ids, FAULT_FIND_TIMEOUT).await;
         let local = found.context("no `kvraft cluster` on this machine runs these servers")?;
-        kvraft_net::control::inject(local.base_port, fault).await
+        let status = kvraft_net::control::inject(local.base_port, fault).await?;
+        // The next request may get the last sample, which must not offer the same fault again.
+        if let Some((_, overview)) = &mut self.state.lock().await.last {
+            overview.local = Some(status.clone());
+        }
+        Ok(status)
     }
 
     /// Replaces the client for keys if the trusted addresses have changed.
@@ -145,6 +153,16 @@ impl Monitor {
 impl State {
     fn is_trusted(&self, options: &Options, address: &String) -> bool {
         options.endpoints.contains(address) || self.verdicts.get(address) == Some(&true)
+    }
+
+    /// Whether a server has responded at this address, or a member advertises it with its scheme.
+    fn is_address_right(&self, options: &Options, address: &str) -> bool {
+        let is_same = |url: &String| {
+            without_scheme(url) == without_scheme(address)
+                && uses_tls(url, None) == uses_tls(address, options.tls.as_ref())
+        };
+        self.ids.contains_key(address)
+            || self.members.iter().flat_map(|member| &member.client_ur_ls).any(is_same)
     }
 
     /// Returns the settings of a client that verifies those of `addresses` that were discovered.

@@ -103,6 +103,17 @@ impl Probe {
         self.metrics = Err(String::new());
     }
 
+    /// Adds advice to a connection failure. If the address is known to be right, a closed
+    /// connection only means that the server has stopped.
+    pub(crate) fn add_advice(&mut self, is_address_right: bool) {
+        if let Err(Failure { cause, is_rejected: false }) = &mut self.status
+            && let Some(hint) = connection_hint(cause)
+            && !(is_address_right && hint.contains("https://"))
+        {
+            *cause = format!("{cause}. {hint}");
+        }
+    }
+
     /// The cluster id and the member id that the server reported.
     pub(crate) fn ids(&self) -> Option<(u64, u64)> {
         let header = self.status.as_ref().ok()?.header.as_ref()?;
@@ -131,9 +142,7 @@ async fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> Res
             ("permission denied: this needs the role root".to_owned(), true)
         }
         Ok(Err(Error::Unavailable { cause, .. })) => {
-            let short = cause.split(" (os error").next().unwrap_or_default();
-            let hint = connection_hint(&cause).map(|hint| format!(". {hint}"));
-            (format!("{short}{}", hint.unwrap_or_default()), false)
+            (cause.split(" (os error").next().unwrap_or_default().to_owned(), false)
         }
         Ok(Err(error)) => (error.to_string(), true),
         Err(_elapsed) => ("no response".to_owned(), false),

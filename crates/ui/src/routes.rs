@@ -9,10 +9,19 @@ use axum::{
     http::{HeaderValue, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use kvraft_client::{Code, Error, diagnosis::USER_NAME_EMPTY};
 use serde_json::{Value, from_slice, json, to_value};
 
-use crate::{Options, edit, guard::Guard, history, monitor::Monitor, search, sizes::Sizes, tree};
+use crate::{
+    Options, edit,
+    errors::{Failure, TOO_LARGE},
+    grants,
+    guard::Guard,
+    history,
+    monitor::Monitor,
+    search,
+    sizes::Sizes,
+    tree,
+};
 
 /// Fits a key and a value of 32 MiB, the largest configurable request, in base64.
 const BODY_SIZE_BYTES_MAX: usize = 48 << 20;
@@ -36,6 +45,13 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("diff.js", SCRIPT, include_str!("../assets/diff.js")),
     ("editor.js", SCRIPT, include_str!("../assets/editor.js")),
     ("search.js", SCRIPT, include_str!("../assets/search.js")),
+    ("actions.js", SCRIPT, include_str!("../assets/actions.js")),
+    ("faults.js", SCRIPT, include_str!("../assets/faults.js")),
+    ("freshness.js", SCRIPT, include_str!("../assets/freshness.js")),
+    ("grants.js", SCRIPT, include_str!("../assets/grants.js")),
+    ("history.js", SCRIPT, include_str!("../assets/history.js")),
+    ("theme.js", SCRIPT, include_str!("../assets/theme.js")),
+    ("values.js", SCRIPT, include_str!("../assets/values.js")),
     ("sizes.js", SCRIPT, include_str!("../assets/sizes.js")),
 ];
 
@@ -88,10 +104,10 @@ async fn route(app: &App, request: Request) -> Response {
         return StatusCode::NOT_FOUND.into_response();
     };
     let Ok(body) = to_bytes(body, BODY_SIZE_BYTES_MAX).await else {
-        return StatusCode::PAYLOAD_TOO_LARGE.into_response();
+        return (StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE).into_response();
     };
     // Errors of the cluster are results that the page shows, so their status is 200, too.
-    let result = app.call(name, &body).await.unwrap_or_else(|error| describe(&error));
+    let result = app.call(name, &body).await.unwrap_or_else(|error| json!(Failure::new(&error)));
     ([(header::CONTENT_TYPE, "application/json")], result.to_string()).into_response()
 }
 
@@ -105,7 +121,7 @@ impl App {
             "list" => to_value(tree::list(&client, from_slice(body)?, sizes).await?)?,
             "measure" => to_value(sizes.measure(&client, from_slice(body)?).await?)?,
             "search" => to_value(search::search(&client, from_slice(body)?).await?)?,
-            "readable" => to_value(tree::readable(&client, options.user.as_deref()).await?)?,
+            "readable" => to_value(grants::readable(&client, options.user.as_deref()).await?)?,
             "key" => to_value(history::read(&client, from_slice(body)?).await?)?,
             "value" => json!({"value": history::value(&client, from_slice(body)?).await?}),
             "writers" => to_value(history::writers(&client, from_slice(body)?).await?)?,
@@ -121,17 +137,5 @@ impl App {
             "fault" => to_value(monitor.inject(&from_slice::<String>(body)?).await?)?,
             _ => bail!("unknown request {name:?}"),
         })
-    }
-}
-
-fn describe(error: &anyhow::Error) -> Value {
-    match error.downcast_ref() {
-        Some(Error::Refused { message, .. }) if message == USER_NAME_EMPTY => {
-            json!({"error": "authentication is enabled: log in with `kvraft ui --user NAME`"})
-        }
-        Some(Error::Refused { code: Code::PermissionDenied, .. }) => {
-            json!({"error": "permission denied", "isDenied": true})
-        }
-        _ => json!({"error": format!("{error:#}")}),
     }
 }

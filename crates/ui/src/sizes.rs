@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context as _, Result};
 use futures::future::BoxFuture;
 use kvraft_client::Client;
-use kvraft_keyspace::usage::{self, Options, Usage};
+use kvraft_keyspace::usage::{self, NAME_SIZE_BYTES_MAX, Options, Usage};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -120,7 +120,9 @@ impl Measurement {
 
 impl Size {
     pub(crate) fn new(usage: &Usage, name: &[u8], is_folder: bool) -> Option<Self> {
-        let size = if is_folder { usage.tally.folder(name) } else { usage.tally.key(name) }?;
+        // The tree shows the truncated name of a long key as a folder.
+        let is_key = !is_folder || (name.len() > NAME_SIZE_BYTES_MAX && !name.ends_with(b"/"));
+        let size = if is_key { usage.tally.key(name) } else { usage.tally.folder(name) }?;
         Some(Self {
             live_bytes: size.live_bytes,
             history_bytes: usage.oldest_revision.map(|_| size.history_bytes),

@@ -10,12 +10,13 @@ use anyhow::Result;
 use bytes::Bytes;
 use kvraft_client::{
     Client, prefix_end,
-    proto::{authpb::permission::Type, etcdserverpb::RangeRequest, mvccpb::KeyValue},
+    proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
 };
+use kvraft_keyspace::usage::Tally;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    data::{Base64, Reader},
+    data::{Base64, Reader, Scope, is_before},
     sizes::{Measured, Size, Sizes},
 };
 
@@ -32,10 +33,13 @@ const BATCH_KEY_COUNT: i64 = 34;
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct ListRequest {
-    prefix: Base64,
-    /// The `next` of the previous page.
-    from: Option<Base64>,
+    #[serde(flatten)]
+    scope: Scope,
+    /// Whether to list the largest entries of the last measurement, if it covers the prefix.
+    #[serde(default)]
+    is_by_size: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -46,6 +50,8 @@ pub(crate) struct Listing {
     count: i64,
     /// The first key of the next page.
     next: Option<Base64>,
+    /// Whether a listing by size omits entries. It has no further pages.
+    has_smaller: bool,
     revision: i64,
     is_stale: bool,
     measured: Option<Measured>,
@@ -57,8 +63,9 @@ struct Entry {
     /// A whole key, or the prefix of a folder including its final `/`.
     key: Base64,
     is_folder: bool,
+    /// The number of keys; 0 if only their history is left.
     count: i64,
-    /// The key's modification revision; 0 for a folder.
+    /// The key's modification revision, if it was read; otherwise 0.
     revision: i64,
     size: Option<Size>,
 }
@@ -66,9 +73,14 @@ struct Entry {
 pub(crate) async fn list(client: &Client, request: ListRequest, sizes: &Sizes) -> Result<Listing> {
     let began = Instant::now();
     let mut reader = Reader::new(client);
-    let mut scan = Scan::new(request);
+    let (first, end) = request.scope.bounds();
+    let mut scan = Scan::new(request.scope.prefix.0, first);
     while let Some(key) = scan.cursor.clone() {
-        let range_end = prefix_end(&scan.prefix);
+        if !is_before(&key, &end) {
+            scan.add(&[], 0, false);
+            break;
+        }
+        let range_end = end.clone();
         let limit = BATCH_KEY_COUNT;
         let range = RangeRequest { key, range_end, limit, keys_only: true, ..Default::default() };
         let response = reader.range(range).await?;
@@ -76,13 +88,46 @@ pub(crate) async fn list(client: &Client, request: ListRequest, sizes: &Sizes) -
     }
     let mut listing =
         Listing { revision: reader.revision, is_stale: reader.is_stale, ..scan.listing };
-    if let Some(usage) = sizes.last() {
+    // A measurement covers whole prefixes, so its sizes are not those of a range.
+    if request.scope.range.is_none()
+        && let Some(usage) = sizes.last()
+    {
         listing.measured = Measured::new(&usage, &scan.prefix);
+        if request.is_by_size && listing.measured.is_some() {
+            listing.sort_by_size(&usage.tally, &scan.prefix);
+        }
         for entry in &mut listing.entries {
             entry.size = Size::new(&usage, &entry.key.0, entry.is_folder);
         }
     }
     Ok(listing)
+}
+
+impl Listing {
+    /// Puts the largest entries of a measurement before those of this first page. They may be on
+    /// later pages, or have only history.
+    fn sort_by_size(&mut self, tally: &Tally, prefix: &[u8]) {
+        let mut unmeasured = std::mem::take(&mut self.entries);
+        let next = self.next.take();
+        for row in tally.largest_children(prefix, ENTRY_COUNT_MAX + 1) {
+            let key = Base64(Bytes::copy_from_slice(row.name));
+            let is_same = |entry: &Entry| {
+                entry.key == key || (row.is_truncated && entry.key.0.starts_with(&key.0))
+            };
+            if let Some(at) = unmeasured.iter().position(is_same) {
+                self.entries.push(unmeasured.remove(at));
+                continue;
+            }
+            let is_on_later_page = next.as_ref().is_some_and(|next| key.0 >= next.0);
+            let count = if is_on_later_page { row.size.key_count.cast_signed() } else { 0 };
+            // A truncated name is not a key, but it is a prefix under which the key is listed.
+            let is_folder = key.0 != prefix && (key.0.ends_with(b"/") || row.is_truncated);
+            self.entries.push(Entry { key, is_folder, count, revision: 0, size: None });
+        }
+        self.entries.extend(unmeasured);
+        self.has_smaller = next.is_some() || self.entries.len() > ENTRY_COUNT_MAX;
+        self.entries.truncate(ENTRY_COUNT_MAX);
+    }
 }
 
 /// A listing in progress.
@@ -97,12 +142,9 @@ struct Scan {
 }
 
 impl Scan {
-    fn new(ListRequest { prefix: Base64(prefix), from }: ListRequest) -> Self {
-        let from = from.map(|from| from.0).filter(|from| from.starts_with(&prefix));
-        // Servers reject an empty key, and `\0` is the smallest other one.
-        let cursor = from.unwrap_or_else(|| prefix.clone()).max(Bytes::from_static(b"\0"));
+    fn new(prefix: Bytes, first: Bytes) -> Self {
         let listing = Listing::default();
-        Self { prefix, cursor: Some(cursor), remaining_count: 0, names_size_bytes: 0, listing }
+        Self { prefix, cursor: Some(first), remaining_count: 0, names_size_bytes: 0, listing }
     }
 
     /// Adds `batch`, the keys that a range request from the cursor returned, to the listing.
@@ -151,34 +193,6 @@ impl Scan {
     }
 }
 
-/// The keys and prefixes that a user's roles may read.
-#[derive(Default, Serialize)]
-pub(crate) struct Readable {
-    prefixes: Vec<Base64>,
-    keys: Vec<Base64>,
-}
-
-/// Finds starting points for a user who may not list the whole tree.
-pub(crate) async fn readable(client: &Client, user: Option<&str>) -> Result<Readable> {
-    let mut readable = Readable::default();
-    let Some(user) = user else { return Ok(readable) };
-    for role in client.auth().user_get(user).await?.roles {
-        for permission in client.auth().role_get(role).await?.perm {
-            let list = match &permission.range_end {
-                _ if permission.perm_type() == Type::Write => continue,
-                end if end.is_empty() => &mut readable.keys,
-                end if *end == prefix_end(&permission.key) => &mut readable.prefixes,
-                _ => continue,
-            };
-            let key = Base64(permission.key);
-            if !list.contains(&key) {
-                list.push(key);
-            }
-        }
-    }
-    Ok(readable)
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
@@ -191,7 +205,8 @@ mod tests {
         let mut request_count = 0;
         let mut from = None;
         loop {
-            let mut scan = Scan::new(ListRequest { prefix: Base64(prefix.to_vec().into()), from });
+            let scope = Scope { prefix: Base64(prefix.to_vec().into()), range: None, from };
+            let mut scan = Scan::new(scope.prefix.0.clone(), scope.bounds().0);
             while let Some(cursor) = scan.cursor.clone() {
                 request_count += 1;
                 let range = keys.range(cursor..).take_while(|key| key.starts_with(prefix));

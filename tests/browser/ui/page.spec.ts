@@ -17,6 +17,7 @@ import {
   test,
 } from "./cluster";
 import "./values";
+import "./outages";
 
 /** Writes while it waits, because only new syncs replace those that a busy disk has made slow. */
 const becomesHealthy = (page: Page) =>
@@ -160,10 +161,15 @@ test("the page survives the kill of its only endpoint, the leader", async ({ pag
   const card = page.getByRole("article", { name: `server-${leader}` });
   const health = page.locator("#health");
   await becomesHealthy(page);
-  await press(page, "Kill the leader");
+  await expect(page.locator("#latency")).toContainText("metrics=extensive");
+  const faults: unknown[] = [];
+  page.on("request", (it) => it.url().endsWith("/fault") && faults.push(it.postDataJSON()));
+  await page.getByRole("button", { name: "Kill the leader" }).dblclick({ delay: 100 });
   await expect(card.locator(".role")).toHaveText("down");
   await expect(page.locator(".role", { hasText: /^leader$/ })).toHaveCount(1);
   await expect(health).toHaveText(`member down: server-${leader}`);
+  expect(faults).toEqual([`kill ${leader}`]);
+  await expect(page.locator("#cluster")).not.toContainText("https://");
   await expect(page.locator("#throughput text.election").first()).toContainText("leads term");
 
   // The sampling of `top` needs many requests.
@@ -253,5 +259,9 @@ test("the page has only its user's permissions", async ({ page, start, clusterUr
   await row(page, "plan").click();
   await press(page, "Edit");
   await press(page, "Save");
-  await expect(page.locator("#editor-problem")).toHaveText("permission denied");
+  await expect(page.locator("#editor-problem")).toContainText("Not saved: permission denied");
+
+  await page.click("#tab-cluster");
+  await press(page, "Kill the leader");
+  await expect(page.locator("#fault-result")).toHaveText(/^Injected: kill \d$/);
 });

@@ -8,6 +8,7 @@ import {
   ENDPOINTS,
   base64,
   endpoint,
+  expectSizesOfUsage,
   gateway,
   keys,
   press,
@@ -21,18 +22,33 @@ import {
 /** A value that kube-apiserver wrote. */
 const sample = (name: string) => readFileSync(`../../crates/keyspace/testdata/${name}.pb`);
 
-test("the tree shows live and history sizes on request", async ({ page, clusterUrl }) => {
+test("sizes are those of kvraft usage, with the largest first", async ({ page, clusterUrl }) => {
+  // These fill the first page by name.
+  const small = (number: number) => ({ request_put: { key: base64(`space/a${number}`) } });
+  await gateway("kv/txn", { success: Array.from({ length: 120 }, (_, number) => small(number)) });
   for (let count = 0; count < 3; count++) await put("space/logs/today", "x".repeat(102_384));
-  await put("space/note", "x".repeat(90));
+  await put("space/junk/old", "x".repeat(1_000_000));
+  await gateway("kv/deleterange", { key: base64("space/junk/old") });
+  await put("space/zoo/note", "x".repeat(123_456));
   await page.goto(clusterUrl + keys("space/"));
-  await press(page, "Measure sizes");
-  await expect(page.locator(".measurement")).toContainText("100 KiB live, 200 KiB history");
+  await page.getByRole("button", { name: "Measure sizes" }).dblclick();
+  await expectSizesOfUsage(page, "space/", ENDPOINTS);
   await row(page, "logs/").click();
-  const large = "100 KiB + 200 KiB";
-  await expect(page.locator("#tree .size")).toHaveText([large, large, "100 B"]);
+  await expect(row(page, "today").locator(".size")).toHaveText("100 KiB + 200 KiB");
+  await row(page, "junk/").click();
+  await row(page, "old").click();
+  await expect(page.locator("#history h4")).toHaveText(["Deleted", "Created"]);
+  await page.screenshot({ path: scratch("sizes.png") });
+
+  await expect(page.locator("#tree :is(.stale, [data-old])")).toHaveCount(0);
+  await put("space/logs/today", "");
+  await expect(page.locator(".measurement")).toContainText("the cluster has changed since");
+  await expect(row(page, "today").locator("[data-old]")).toBeVisible();
+  await press(page, "Sort by name");
+  await expect(page.locator("#tree .row").first()).toContainText("a0");
 });
 
-test("a search finds keys by any part", async ({ page, clusterUrl }) => {
+test("a search finds keys by any part, and follows changes", async ({ page, clusterUrl }) => {
   const job = (number: number) => ({ request_put: { key: base64(`find/job/${1000 + number}`) } });
   await gateway("kv/txn", { success: Array.from({ length: 120 }, (_, number) => job(number)) });
   await put("find/deep/My-Needle<b>/x", "found");
@@ -49,6 +65,9 @@ test("a search finds keys by any part", async ({ page, clusterUrl }) => {
   await expect(page.locator("#value pre")).toHaveText("found");
   await page.reload();
   await expect(page.locator("#matches .total")).toHaveText("1 match in 121 keys");
+  await gateway("kv/deleterange", { key: base64("find/deep/My-Needle<b>/x") });
+  await put("find/needle", "");
+  await expect(rows).toHaveText(["find/needle"]);
 });
 
 test("Kubernetes objects and their changes appear as YAML", async ({ page, clusterUrl }) => {
@@ -71,9 +90,9 @@ test("a Secret reaches the browser only on request", async ({ page, clusterUrl }
   }
   const response = page.waitForResponse("**/api/key");
   await page.goto(clusterUrl + keys("/cluster/", key));
-  const { versions } = await (await response).json();
-  expect(versions.map((it: { value: string }) => it.value)).toEqual(["", "", ""]);
-  expect(JSON.stringify(versions)).not.toContain(password);
+  const { events } = await (await response).json();
+  expect(events.map((it: { value: string }) => it.value)).toEqual(["", "", ""]);
+  expect(JSON.stringify(events)).not.toContain(password);
   await expect(page.locator("#value pre")).toContainText("password: (hidden)");
   await expect(page.getByRole("button", { name: "Download" })).toBeDisabled();
   await page.screenshot({ path: scratch("hidden.png") });
@@ -100,6 +119,42 @@ test("a diff shows changes late in a long line", async ({ page, clusterUrl }) =>
   const newest = page.locator("#history li").first();
   await expect(newest.locator("mark")).toHaveText(["w2500", "w4990", "middle", "late"]);
   expect((await newest.innerText()).length).toBeLessThan(2_000);
+});
+
+test("a history continues across deletions, and omits nothing", async ({ page, clusterUrl }) => {
+  const key = `lives/${"long-name-".repeat(10)}`;
+  const remove = () => gateway("kv/deleterange", { key: base64(key) });
+  const long = Array.from({ length: 200 }, (_, number) => `line ${number}`).join("\n");
+  await put(key, long);
+  await page.setViewportSize({ width: 390, height: 800 });
+  await page.goto(clusterUrl + keys("lives/", key));
+  const titles = page.locator("#history h4");
+  await expect(titles).toHaveText(["Created"]);
+  expect((await page.locator("#facts h2").boundingBox())!.width).toBeGreaterThan(350);
+
+  // The page polls too slowly to see most of these states.
+  await remove();
+  await put(key, "brief");
+  await remove();
+  await put(key, '{"a":1}');
+  await put(key, '{"a": 1}');
+  const all = ["Version 2", "Created", "Deleted", "Created", "Deleted", "Created"];
+  await expect(titles).toHaveText(all);
+  const newest = page.locator("#history li").first();
+  await expect(newest).toContainText("Only white space has changed");
+  await expect(newest.locator(".removed, .added")).toHaveText(['{"a":1}', '{"a": 1}']);
+
+  await page.click("#theme");
+  await page.reload();
+  await expect(page.locator("html")).toHaveAttribute("data-theme", "dark");
+  await expect(titles).toHaveText(all);
+  const oldest = page.locator("#history li").last();
+  await press(page, "140 more lines");
+  await expect(oldest.locator(".added")).toHaveCount(200);
+  await oldest.getByRole("button", { name: "Show value" }).click();
+  const download = page.waitForEvent("download");
+  await oldest.getByRole("button", { name: "Download" }).click();
+  expect(readFileSync(await (await download).path(), "utf8")).toBe(long);
 });
 
 test("a value is downloaded exactly, and is not read at each poll", async ({
@@ -151,6 +206,11 @@ test("text keeps its line ends, and a draft is not lost unasked", async ({ page,
   }
 
   await press(page, "Edit");
+  await page.locator("#editor-value").evaluate((input: HTMLTextAreaElement) => {
+    input.value = `${"x".repeat(99)}\n`.repeat(17_000);
+  });
+  await press(page, "Save");
+  await expect(page.locator("#editor-problem")).toContainText(/^Not saved: .* max-request-bytes/);
   await page.fill("#editor-value", "draft");
   const url = page.url();
   for (const leave of [
