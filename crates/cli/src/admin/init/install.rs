@@ -122,9 +122,9 @@ fn install_server(args: &InstallArgs) -> Result<()> {
     let permit = args.folder.join(PERMIT_FILE);
     ensure!(
         !is_founding || permit.exists() || is_update && marker.exists(),
-        "{} cannot found a cluster: it has done so before, or its cluster already exists. Omit \
-         --new-cluster, and the server joins its cluster. If all servers have lost their data, \
-         see \"Restoring\" in docs/guides/backups.md",
+        "{} cannot found a cluster: it was installed before, or its cluster already exists. To \
+         join that cluster, omit --new-cluster. If the cluster has never run, copy the folder \
+         again. If all servers have lost their data, see \"Restoring\" in docs/guides/backups.md",
         args.folder.display()
     );
 
@@ -194,7 +194,7 @@ fn is_described_by(settings: &ConfigFile, identity: &Identity) -> bool {
 }
 
 /// Checks the settings and the certificates. A first installation also checks the addresses, which
-/// shows a folder that was copied to the wrong machine.
+/// shows a folder with an IP address on the wrong machine. A host name may lead through NAT.
 fn check_server(settings: &ConfigFile, is_update: bool) -> Result<()> {
     let config = Bootstrap::new(settings.clone())?.resolve()?.config;
     kvraft_server::check_files(&config)?;

@@ -3,7 +3,7 @@
 /// Stands for a format argument.
 pub(super) const ARGUMENT: char = '…';
 
-const PROGRAMS: [&str; 4] = ["kvraft", "etcd", "etcdctl", "etcdutl"];
+const PROGRAMS: [&str; 5] = ["kvraft", "etcd", "etcdctl", "etcdutl", "systemctl"];
 
 /// A hyphenated word after one of these is taken for a setting.
 const SETTING_VERBS: [&str; 7] =
