@@ -123,6 +123,8 @@ const CONSTANT_FIELDS: &[&str] = &[
     "store.accepts_lost_end",
     // A margin would only hide mistakes in the bound on clock drift.
     "raft.lease.margin",
+    // This records the order of a written plan's lines, and is no setting.
+    "uncapped_sizes",
     // These affect only the simulator. Except in a storm, a seed leaves some servers broken.
     "trace_line_count",
     "leave_broken",
