@@ -22,8 +22,15 @@ use crate::{observe::metrics::Registry, os::memory};
 
 /// The assumed peak allocation rate. The next sample is due when it would reach the limit.
 const GROWTH_BYTES_PER_MS: u64 = 2 << 20;
-const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(3);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The time after which a delayed write asks for admission again.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Free pages count against the limit until a sample returns them to the system, so samples are
+/// most frequent from this distance to the limit on.
+const FREE_PAGES_BYTES: u64 = 16 << 20;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -84,7 +91,7 @@ impl MemoryMonitor {
         loop {
             match self.governor().admit_write(request, began.elapsed()) {
                 WriteAdmission::Propose => return true,
-                WriteAdmission::Wait => sleep(SAMPLE_INTERVAL_MIN).await,
+                WriteAdmission::Wait => sleep(WRITE_RETRY_INTERVAL).await,
                 WriteAdmission::Reject => return false,
             }
         }
@@ -130,7 +137,8 @@ impl MemoryMonitor {
                      memory-limit and the container's limit"
                 );
             }
-            let free_bytes = self.budget.limit_bytes().saturating_sub(sample.used_bytes);
+            let needed_bytes = sample.used_bytes + FREE_PAGES_BYTES;
+            let free_bytes = self.budget.limit_bytes().saturating_sub(needed_bytes);
             let interval = Duration::from_millis(free_bytes / GROWTH_BYTES_PER_MS);
             let interval = interval.clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
             if stopping.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
