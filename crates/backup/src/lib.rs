@@ -17,7 +17,8 @@
 //!
 //! Sessions are not included, because they end with their cluster.
 //!
-//! [`force_new_cluster()`] recovers from permanent loss of quorum without a backup.
+//! [`force_new_cluster()`] recovers from permanent loss of quorum without a backup, and
+//! [`survivors`] chooses the directory for it.
 
 mod accounts;
 pub mod archive;
@@ -31,6 +32,7 @@ mod restore;
 mod salvage;
 mod start_revision;
 mod stopped;
+pub mod survivors;
 mod verify;
 mod write;
 

@@ -1,10 +1,12 @@
 //! Commands that back up, restore, migrate and inspect stored data.
 
 pub(crate) mod backup;
+pub(crate) mod compare;
 pub(crate) mod export;
 pub(crate) mod follow;
 pub(crate) mod log;
 pub(crate) mod recover;
+pub(crate) mod rehearse;
 pub(crate) mod restore;
 pub(crate) mod revert;
 pub(crate) mod usage;

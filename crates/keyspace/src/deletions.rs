@@ -3,6 +3,8 @@
 //! A deletion is one revision. Kubernetes deletes each object in a revision of its own, so its
 //! deletions are merged by folder, and those of a Namespace's objects into that of the Namespace.
 
+mod saved;
+
 use std::{collections::VecDeque, ops::RangeInclusive, pin::pin};
 
 use crate::kubernetes::Location;
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, proto::etcdserverpb::RangeRequest};
 
+pub use self::saved::SavedSearch;
 use crate::{
     Pages,
     history::{ETCD_REVISION_COUNT_MAX, is_kvraft, oldest_revision},
@@ -234,23 +237,35 @@ impl Deletion {
         bounds: &(Bytes, Bytes),
         older: &mut VecDeque<Self>,
     ) -> Result<()> {
+        let is_whole = self.key.len() < KEY_SIZE_BYTES_MAX;
+        let before = self.revisions.start() - 1;
+        let intact = match is_whole && Location::candidates(&self.key).next().is_some() {
+            true => last_intact(client, &self.key, before).await?,
+            false => Some((before, None)),
+        };
+        self.intact_revision = intact.as_ref().map(|(revision, _)| *revision);
+        let facts = intact.and_then(|(_, facts)| facts);
+        self.select(bounds, facts.and_then(|facts| with_contents(facts.location())), older);
+        Ok(())
+    }
+
+    /// Chooses the keys. `whole` is a deleted Namespace with its contents, whose deletions are
+    /// absorbed from `older`.
+    fn select(
+        &mut self,
+        bounds: &(Bytes, Bytes),
+        whole: Option<Selection>,
+        older: &mut VecDeque<Self>,
+    ) {
         let shared = self.key.slice(..self.shared_size_bytes);
         let is_whole = self.key.len() < KEY_SIZE_BYTES_MAX;
         self.selection = match self.key_count == 1 && is_whole && shared == self.key {
             true => Some(Selection::key(shared)),
             false => crate::covers(bounds, &shared).then(|| Selection::prefix(shared)),
         };
-        let before = self.revisions.start() - 1;
-        let intact = match is_whole && Location::candidates(&self.key).next().is_some() {
-            true => last_intact(client, &self.key, before).await?,
-            false => Some((before, None)),
+        let (Some(revision), Some(whole), 1) = (self.intact_revision, whole, self.key_count) else {
+            return;
         };
-        let Some((revision, facts)) = intact else { return Ok(()) };
-        self.intact_revision = Some(revision);
-        if self.key_count != 1 {
-            return Ok(());
-        }
-        let Some(whole) = facts.and_then(|it| with_contents(it.location())) else { return Ok(()) };
         older.retain(|part| {
             let is_part = *part.revisions.start() > revision
                 && part.key.starts_with(&whole.key)
@@ -263,6 +278,5 @@ impl Deletion {
             !is_part
         });
         self.selection = Some(whole);
-        Ok(())
     }
 }

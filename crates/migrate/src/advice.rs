@@ -14,6 +14,7 @@ pub(crate) enum Command {
     Restore,
     /// A server with the setting `restore-from`.
     Server,
+    Rehearse,
     Revert,
     Usage,
     Verify,
@@ -36,7 +37,7 @@ impl Request<'_> {
         match self.command {
             Command::Server => "restore-revision",
             Command::Revert => "--to",
-            Command::Restore | Command::Usage | Command::Verify => "--revision",
+            Command::Restore | Command::Rehearse | Command::Usage | Command::Verify => "--revision",
         }
     }
 
@@ -44,7 +45,9 @@ impl Request<'_> {
     pub(crate) fn advise_revision(self, revision: impl Display) -> String {
         let option = self.revision_option();
         let advice = match self.command {
-            Command::Restore | Command::Revert => format!("use {option} {revision}"),
+            Command::Restore | Command::Rehearse | Command::Revert => {
+                format!("use {option} {revision}")
+            }
             Command::Server => format!("set {option}={revision}"),
             Command::Usage | Command::Verify => self.advise_flag(&format!("{option} {revision}")),
         };
@@ -70,7 +73,7 @@ impl Request<'_> {
         let restore = format!("run `kvraft restore {path}{point} {flag}{keep} --data-dir rescued`");
         let last_step = match self.command {
             Command::Restore => return format!("add {flag}"),
-            Command::Verify => return restore,
+            Command::Rehearse | Command::Verify => return restore,
             Command::Server => "set restore-from to that file",
             Command::Revert | Command::Usage => "pass that file to --from",
         };

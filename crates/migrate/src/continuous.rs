@@ -16,6 +16,7 @@ mod lag;
 mod metrics;
 mod poll;
 mod shutdown;
+mod source;
 mod watch;
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -28,7 +29,7 @@ use kvraft_backup::{
 };
 use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{
-    Client, Error,
+    Builder, Client, Error,
     proto::{
         etcdserverpb::WatchResponse,
         mvccpb::{self, event::EventType},
@@ -46,11 +47,12 @@ use self::{
     bases::Bases,
     destination::Destination,
     lag::LagReport,
-    poll::{Poller, Sample},
+    poll::{Poller, Replaced, Sample},
     shutdown::Shutdown,
+    source::{Finder, Source},
     watch::KeyWatch,
 };
-use crate::{Reporter, read_header, wall_ms};
+use crate::{Reporter, wall_ms};
 
 /// The interval for checking progress, and the pause before a retry.
 const TICK: Duration = Duration::from_secs(1);
@@ -66,13 +68,13 @@ pub struct Policy {
     pub base_every: Duration,
 }
 
-/// Builds a client that tries these endpoints in order.
-pub type Connect<'a> = &'a dyn Fn(&[String]) -> Result<Client>;
-
 /// The source and destination of a backup.
 #[derive(Clone)]
 struct Backup {
+    source: Source,
+    /// A client of `source`.
     client: Client,
+    finder: Finder,
     destination: Destination,
     metrics: Metrics,
     reporter: Arc<dyn Reporter>,
@@ -93,9 +95,10 @@ enum End {
 /// Saves all changes to the directory or `s3://` prefix `path`, and keeps `metrics` current. After
 /// `stop` is cancelled, succeeds once every change that the cluster had acknowledged can be
 /// restored, or fails within 25 s.
+///
+/// After a recovery or restore of the cluster, it continues with the new cluster.
 pub async fn run(
-    client: Client,
-    connect: Connect<'_>,
+    builder: Builder,
     path: &Path,
     policy: Policy,
     reporter: Arc<dyn Reporter>,
@@ -105,10 +108,18 @@ pub async fn run(
     let ended = CancellationToken::new();
     let _end_on_drop = ended.clone().drop_guard();
     let saving = async {
+        let finder = Finder::new(builder, path)?;
+        let source = finder.clone().find(&*reporter).await?;
+        let client = source.builder.clone().build()?;
         poll::check_permission(&client).await?;
-        let destination = Destination::open(path, &client, Arc::clone(&reporter), ended).await?;
-        let backup = Backup { client, destination, metrics, reporter };
-        save(&backup, connect, policy, stop).await
+        let open = Destination::open(path, &source, &client, Arc::clone(&reporter), ended);
+        let destination = open.await?;
+        let mut backup = Backup { source, client, finder, destination, metrics, reporter };
+        loop {
+            let Err(error) = save(&backup, policy, stop).await else { return Ok(()) };
+            backup.source = *error.downcast::<Replaced>()?.0;
+            backup.client = backup.source.builder.clone().build()?;
+        }
     };
     let timeout = async {
         stop.cancelled().await;
@@ -124,12 +135,8 @@ pub async fn run(
     }
 }
 
-async fn save(
-    backup: &Backup,
-    connect: Connect<'_>,
-    policy: Policy,
-    stop: &CancellationToken,
-) -> Result<()> {
+/// Saves the changes of one cluster. Fails with [`Replaced`] once it has a successor.
+async fn save(backup: &Backup, policy: Policy, stop: &CancellationToken) -> Result<()> {
     let name = || backup.destination.describe();
     let info = |message: String| backup.reporter.info(&format!("{}: {message}", name()));
     let mut bases = Bases::new(backup.clone(), policy);
@@ -143,12 +150,13 @@ async fn save(
         let scan = tokio::task::spawn_blocking(move || bases.scan().map(|()| bases));
         bases = scan.await?.with_context(name)?;
         let end;
-        (writer, end) = save_changes(backup, connect, writer, &mut bases, stop).await?;
+        (writer, end) = save_changes(backup, writer, &mut bases, stop).await?;
         let newest = writer.place().revision;
         match end {
             End::Loss => {}
             End::Compacted => {
                 info(format!("history after revision {newest} was compacted before it was saved"))?;
+                history::check(backup, writer.place()).await.with_context(name)?;
                 writer = start(backup, Some(writer)).await.with_context(name)?;
             }
             End::Stopped { has_caught_up } => {
@@ -173,7 +181,20 @@ async fn resume(backup: &Backup) -> Result<ArchiveWriter> {
         }
         resumed => Ok(Ok(resumed?)),
     });
-    let writer = match resumed.await? {
+    let resumed = resumed.await?;
+    if let Some(predecessor) = backup.source.predecessor {
+        let cluster = backup.source.cluster;
+        backup.reporter.info(&format!(
+            "{}: continuing with cluster {cluster:x}, the successor of cluster {predecessor:x}",
+            backup.destination.describe()
+        ))?;
+        let previous = match resumed {
+            Ok(previous) => previous.map(|writer| writer.hand_over(cluster)),
+            Err((broken, ..)) => backup.destination.mark_damaged(&broken).map(|()| None)?,
+        };
+        return start(backup, previous).await;
+    }
+    let writer = match resumed {
         Ok(Some(writer)) => writer,
         Ok(None) => return start(backup, None).await,
         Err((broken, revision, last_change)) => {
@@ -182,7 +203,7 @@ async fn resume(backup: &Backup) -> Result<ArchiveWriter> {
                 history::check(backup, &place).await?;
             }
             // Opening a bucket has already compared the cluster's id.
-            let cluster = read_header(&backup.client).await?.cluster_id;
+            let cluster = backup.source.cluster;
             return start_after_damage(backup, &Place { cluster, revision, newest: None }).await;
         }
     };
@@ -205,9 +226,10 @@ async fn start_after_damage(backup: &Backup, known: &Place) -> Result<ArchiveWri
 /// Starts saving changes from the cluster's current revision, at first use or after a gap.
 async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<ArchiveWriter> {
     let sample = Poller::new(backup, Index::ZERO, Metadata::default()).next().await?;
+    ensure!(sample.cluster == backup.source.cluster, ArchiveError::OtherCluster);
     let destination = backup.destination.clone();
     let started = backup.destination.clone().update(move |disk| {
-        destination.remove_damaged(sample.update.revision);
+        destination.prepare_start(sample.cluster, sample.update.revision);
         Ok(ArchiveWriter::start(disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
     });
     started.await
@@ -216,7 +238,6 @@ async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<Archi
 /// Saves changes continuously. Writes everything that is ready before it returns.
 async fn save_changes(
     backup: &Backup,
-    connect: Connect<'_>,
     writer: ArchiveWriter,
     bases: &mut Bases,
     stop: &CancellationToken,
@@ -226,7 +247,7 @@ async fn save_changes(
     let known = sequencer.metadata().cloned().unwrap_or_default();
     let samples = Poller::new(backup, sequencer.cursor(), known).into_stream();
     let mut samples = std::pin::pin!(samples);
-    let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
+    let mut watch = KeyWatch::open(backup.source.builder.clone(), sequencer.received())?;
     let mut lag = LagReport::new(&writer);
     let mut durable = writer.place().clone();
     let mut file = writer.file_name();
@@ -245,7 +266,7 @@ async fn save_changes(
                 end = (!is_contiguous).then_some(End::Compacted);
             }
             Some(sample) = samples.next(), if sequencer.accepts_updates() && is_polling => {
-                let mut sample = sample?;
+                let mut sample = settle_if_replaced(sample, &mut writing, bases).await?;
                 bases.on_quotas(sample.quotas.take());
                 add_sample(backup, &mut sequencer, &durable, sample).await?;
                 bases.start_if_due(sequencer.metadata())?;
@@ -262,6 +283,8 @@ async fn save_changes(
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
             () = sleep_until(next_write), if !is_write_due => {}
             _ = ticks.tick() => {
+                // If the cluster is lost for good, its last poll is the last restorable time.
+                sequencer.mark_latest_poll();
                 watch.check_progress(&sequencer, &*backup.reporter);
                 lag.report(backup, bases.is_missing())?;
                 end = end.or_else(|| bases.has_losses(&file).then_some(End::Loss));
@@ -288,6 +311,20 @@ async fn save_changes(
             (None, None) => idle_writer = Some(writer),
         }
     }
+}
+
+/// Waits for all pending writes if the poll has found a successor, which will use the same files.
+async fn settle_if_replaced(
+    sample: Result<Sample>,
+    writing: &mut JoinSet<Result<(ArchiveWriter, u64)>>,
+    bases: &mut Bases,
+) -> Result<Sample> {
+    if sample.as_ref().is_err_and(anyhow::Error::is::<Replaced>) {
+        writing.join_next().await.transpose()?.transpose()?;
+        // The successor needs a base of its own, so this one may fail.
+        drop(bases.join_saving().await);
+    }
+    sample
 }
 
 /// Passes a poll to the sequencer. `durable` is the end of the saved changes.

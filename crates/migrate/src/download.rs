@@ -3,6 +3,8 @@
 //! `Maintenance.Snapshot` sends a member's local state, so the member must first serve a
 //! linearizable read. A revision alone would not do, because users, leases and quotas have none.
 //!
+//! `etcdctl snapshot save` checks neither the quorum nor the alarms.
+//!
 //! Invariants, unless [`Accept`] waives them:
 //! - the snapshot has every write that was acknowledged before the download began;
 //! - no `CORRUPT` alarm applies to the member or to its snapshot.

@@ -78,7 +78,6 @@ fn unix_ms(time: SystemTime) -> u64 {
 }
 
 /// Discards all messages.
-#[cfg(test)]
 impl Reporter for () {
     fn info(&self, _: &str) -> anyhow::Result<()> {
         Ok(())

@@ -8,10 +8,12 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{BackupError, EtcdFile};
+use kvraft_base::Revision;
+use kvraft_kv::Record;
 
 pub(crate) use self::sorted::{LatestRows, SortedRows};
 use crate::{
-    Reporter,
+    Progress, Reporter,
     advice::Request,
     location::Location,
     restore::{RestorePoint, summary},
@@ -96,4 +98,39 @@ pub(crate) fn read(
     visited?;
     outcome.with_context(name)?;
     Ok(first..=wanted)
+}
+
+/// Visits each change whose preceding revision the backup has, in revision order. Returns the oldest
+/// revision. The checksum of a snapshot is not verified.
+pub(crate) fn read_history(
+    request: Request<'_>,
+    reporter: &dyn Reporter,
+    visit: &mut dyn FnMut(Record<'_>, &[u8]) -> Result<()>,
+) -> Result<Revision> {
+    let location = Location::open(request)?;
+    location.stop_spooling();
+    let mut visited = Ok(());
+    let mut take = |record: Record<'_>, row: &[u8], progress: &mut Progress| {
+        visited = visit(record, row);
+        let is_continued = visited.is_ok() && progress(row.len() as u64);
+        if is_continued { Ok(()) } else { Err(BackupError::Cancelled) }
+    };
+    let oldest;
+    let outcome = if let Some(archive) = &location.archive {
+        oldest = archive.bases().first().copied().unwrap_or_default();
+        let mut progress = reporter.step("searching", archive.size_bytes_after(oldest)?);
+        archive.changes(&mut |record, row| take(record, row, &mut progress))
+    } else {
+        let source = location.source(None, reporter)?;
+        let file = EtcdFile::open(&*source.file).with_context(|| location.describe())?;
+        oldest = file.compacted.max(Revision(1));
+        let mut progress = reporter.step("searching", file.size_bytes());
+        file.records(&mut |record, row| match record.revision > oldest {
+            true => take(record, row, &mut progress),
+            false => Ok(()),
+        })
+    };
+    visited?;
+    outcome.with_context(|| location.describe())?;
+    Ok(oldest)
 }

@@ -76,6 +76,18 @@ pub fn run(
     restore(request, data_dir, cluster, options, overrides, reporter)
 }
 
+/// As [`run`], for `kvraft rehearse`, which has no flags that skip checks.
+pub fn rehearse(
+    path: &Path,
+    data_dir: &Path,
+    cluster: &NewCluster,
+    options: &Options,
+    reporter: &dyn Reporter,
+) -> Result<RestoreReport> {
+    let request = Request { command: Command::Rehearse, path, point: options.point };
+    restore(request, data_dir, cluster, options, Overrides::default(), reporter)
+}
+
 /// As [`run`], for the setting `restore-from`. Errors advise a server's settings
 /// instead of the flags of `kvraft restore`.
 pub(crate) fn run_for_server(

@@ -9,7 +9,11 @@ use bytes::Bytes;
 use kvraft_client::proto::mvccpb::KeyValue;
 pub(crate) use kvraft_keyspace::SavedState;
 pub use kvraft_keyspace::revert::{Note, Options, Outcome, Revert, Source};
-use kvraft_keyspace::{PAGE_SIZE_BYTES, prefix_bounds};
+use kvraft_keyspace::{
+    PAGE_SIZE_BYTES,
+    deletions::{Deletions, SavedSearch},
+    prefix_bounds,
+};
 use prost::Message as _;
 
 use crate::{
@@ -55,6 +59,29 @@ impl Backup {
         ensure!(self.range.covers(&range), "the backup was opened for a smaller range of keys");
         Ok(range)
     }
+}
+
+/// Finds the deletions in a range that a revert from the backup at `path` can undo. Blocks while it
+/// reads the backup's whole history.
+pub fn find_deletions(
+    path: &Path,
+    bounds: &(Bytes, Bytes),
+    namespace: Option<&str>,
+    reporter: &dyn Reporter,
+) -> Result<Deletions> {
+    let mut search = SavedSearch::new(bounds.clone(), namespace);
+    let request = Request { command: Command::Revert, path, point: None };
+    let oldest = records::read_history(request, reporter, &mut |record, row| {
+        if !search.covers(record.key) {
+            return Ok(());
+        }
+        match record.is_tombstone {
+            true => search.on_delete(record.key, record.revision.0),
+            false => search.on_put(record.key, &KeyValue::decode(row)?.value, record.revision.0),
+        }
+        Ok(())
+    })?;
+    Ok(search.finish(oldest.0))
 }
 
 impl SavedState for Backup {

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use kvraft_base::{LeaseId, Revision};
-use kvraft_kv::{Accounts, Metadata, record_key};
+use kvraft_kv::{Accounts, Metadata, Record, record_key};
 
 use super::{
     Archive, ArchiveError, Broken, BrokenKind, Mark, Place, Row, TimeError, base_name,
     frame::Frames, item::Item, log_name, timeline::Timeline,
 };
-use crate::{AUTH, BackupError, RowSink, row_error};
+use crate::{AUTH, BackupError, KEY, RowSink, row_error};
 
 /// The TTL for restoring a lease that has keys, but ended before the backup could read its TTL.
 const UNKNOWN_LEASE_TTL_S: i64 = 60;
@@ -106,6 +106,24 @@ impl Archive {
             chosen.accuracy = Accuracy::Legacy;
         }
         Ok(chosen)
+    }
+
+    /// Passes each change to `take` whose preceding revision can be restored, in revision order.
+    ///
+    /// # Errors
+    /// Disk failures, and the first error of `take`.
+    pub fn changes(
+        &self,
+        take: &mut impl FnMut(Record<'_>, &[u8]) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut take = |key: &[u8], row: &[u8]| {
+            take(Record::decode(key, row).map_err(row_error(KEY, key))?, row)
+        };
+        for (at, base) in self.bases.iter().enumerate() {
+            let next = self.bases.get(at + 1).copied().unwrap_or(Revision(i64::MAX));
+            self.walk(*base, next, &mut BTreeMap::new(), &mut take)?;
+        }
+        Ok(())
     }
 
     fn choose_keys(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {

@@ -38,7 +38,7 @@ type Around = [Option<Mark>; 2];
 impl Archive {
     /// Returns the last mark up to `wall_ms`, and whether it is the last mark of the backup.
     pub(super) fn find_mark(&self, wall_ms: u64) -> Result<(Mark, bool), ArchiveError> {
-        Ok(select(self.marks_around(wall_ms)?)?)
+        Ok(select(self.marks_around(wall_ms)?, wall_ms)?)
     }
 
     /// Returns the marks just before and after `wall_ms`. There are several such pairs if the clock
@@ -98,12 +98,12 @@ impl Archive {
     }
 }
 
-fn select(mut candidates: Vec<Around>) -> Result<(Mark, bool), TimeError> {
+fn select(mut candidates: Vec<Around>, wall_ms: u64) -> Result<(Mark, bool), TimeError> {
     // Prefer candidates whose two marks are close in time, which shows that the backup was running.
     // A long interval may result from a clock jump.
     let is_running = |[before, after]: &Around| {
         let interval = |before: Mark| after.map_or(0, |after| after.wall_ms - before.wall_ms);
-        before.is_some_and(|before| interval(before) <= MARK_INTERVAL_MS_MAX)
+        before.is_some_and(|it| it.wall_ms == wall_ms || interval(it) <= MARK_INTERVAL_MS_MAX)
     };
     let was_running = candidates.iter().any(is_running);
     if was_running {
@@ -145,7 +145,8 @@ mod tests {
     /// Returns the revision that `select` picks for the time 500.5 s. Each candidate is the two
     /// marks around that time, given as `(revision, second)`.
     fn selected(pairs: &[[(i64, u64); 2]]) -> Result<i64, TimeError> {
-        select(pairs.iter().map(|pair| pair.map(mark)).collect()).map(|(mark, _)| mark.revision.0)
+        select(pairs.iter().map(|pair| pair.map(mark)).collect(), 500_500)
+            .map(|(mark, _)| mark.revision.0)
     }
 
     #[test]
@@ -164,7 +165,7 @@ mod tests {
         assert!(matches!(selected(&[[(0, 0), (8, 600)]]), Err(TimeError::BeforeStart(_))));
         assert_eq!(selected(&[]), Err(TimeError::NoMarks));
         let new_user = mark((7, 600)).map(|mark| Mark { metadata_version: Some(1), ..mark });
-        let selected = select(vec![[mark((7, 400)), new_user]]);
+        let selected = select(vec![[mark((7, 400)), new_user]], 500_500);
         assert!(matches!(selected, Err(TimeError::NotRunning { .. })), "{selected:?}");
     }
 }

@@ -10,6 +10,8 @@
 //! leases) and time marks, in the order of the cluster's log. Revisions are consecutive, so missing
 //! changes are always detected.
 //!
+//! After a recovery or restore, the changes of the [successor](Candidate) follow as after a gap.
+//!
 //! Legacy files, written by earlier releases, have no header and no metadata.
 
 mod check;
@@ -19,6 +21,7 @@ mod frame;
 mod item;
 mod marks;
 mod sequencer;
+mod succession;
 mod timeline;
 mod window;
 mod writer;
@@ -31,6 +34,7 @@ pub use end::End;
 pub use item::Row;
 pub use marks::TimeError;
 pub use sequencer::{Batch, Sequencer};
+pub use succession::{Candidate, Evidence, InheritedKeys, Kinship, Rejection};
 pub use writer::{ArchiveWriter, UNFINISHED_CHANGES_FILE};
 
 use frame::Frames;
@@ -171,7 +175,7 @@ pub enum ArchiveError {
     WrongBase(Revision),
     /// The cluster's history is not a continuation of the archived history.
     #[error(
-        "this is the backup of another cluster, or of this one before it was restored: use \
+        "this is the backup of another cluster, or of an earlier one with the same id: use \
          another folder or prefix"
     )]
     OtherCluster,

@@ -196,6 +196,14 @@ impl ArchiveWriter {
         Ok(())
     }
 
+    /// Lets [`Self::start`] continue with `successor`, which a [`Candidate`](super::Candidate)'s
+    /// checks have accepted. Nothing may be appended before that.
+    #[must_use]
+    pub fn hand_over(mut self, successor: u64) -> Self {
+        self.place.cluster = successor;
+        self
+    }
+
     /// Sets the size at which a new file starts. For tests.
     #[must_use]
     pub fn with_file_size(mut self, size_bytes: u64) -> Self {

@@ -5,6 +5,7 @@ mod etcd;
 mod recover;
 mod salvage;
 mod single_pass;
+mod survivors;
 
 use std::time::Duration;
 

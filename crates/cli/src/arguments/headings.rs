@@ -9,7 +9,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Administration", &["member", "move-leader", "compact", "quota", "auth", "user", "role"]),
     (
         "Backup and recovery",
-        &["backup", "restore", "revert", "export", "import", "follow", "recover"],
+        &[
+            "backup", "rehearse", "restore", "revert", "export", "import", "follow", "compare",
+            "recover",
+        ],
     ),
     ("Testing", &["bench", "replication-test", "sim", "chaos", "check", "trace", "replay"]),
     ("Other", &["tour", "completion"]),

@@ -221,12 +221,6 @@ impl Connection {
         }
     }
 
-    /// Builds a client for some of this command's endpoints. For advertised addresses, use
-    /// [`kvraft_client::Discovery::guard`].
-    pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<Client> {
-        Ok(self.client_builder()?.endpoints(endpoints).build()?)
-    }
-
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a
     /// coordinator, the caller must use the builder's `connect`, not `build`.
     pub(crate) fn long_timeout_builder(&self) -> Result<Builder> {

@@ -14,7 +14,7 @@ use axum::{
 use kvraft_client::Client;
 use kvraft_migrate::{
     continuous::{self, Metrics},
-    read_header, snapshot, verify,
+    snapshot, verify,
 };
 use kvraft_server::WebGuard;
 use tokio::net::TcpListener;
@@ -99,14 +99,13 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     if let Some(address) = args.listen_metrics {
         serve_metrics(address, metrics.clone()).await?;
     }
-    connection.ask(async |client| Ok(read_header(client).await?)).await?;
     let policy = continuous::Policy { keep: args.keep, base_every: args.base_every };
-    let connect = |endpoints: &[String]| connection.client_of(endpoints);
-    let client = connection.client()?;
+    let builder = connection.client_builder()?;
     let mut signals = Stop::listen().and_hangup();
     let stop = CancellationToken::new();
     let terminal = Arc::new(Terminal { shutdown: stop.clone(), ..Terminal::default() });
-    let saving = continuous::run(client, &connect, file, policy, terminal, metrics, &stop);
+    let run = continuous::run(builder, file, policy, terminal, metrics, &stop);
+    let saving = connection.ask(async |_| run.await);
     let second_signal = async {
         let signal = signals.recv().await;
         eprintln!("{signal}: saving the last changes; repeat the signal to exit at once");

@@ -159,7 +159,7 @@ fn describe(entry: &Entry, is_full: bool) -> String {
 
 /// Also prints the user and the session, because the log holds denied and repeated requests too.
 /// Requests with secrets keep their short form.
-fn describe_in_full(entry: &Entry) -> String {
+pub(super) fn describe_in_full(entry: &Entry) -> String {
     let short = || kvraft_kv::describe(&entry.payload);
     let Ok(command) = Command::decode(entry.payload.clone()) else { return short() };
     let session = command.session.map(|it| format!(" session={} op={}", it.client, it.op));

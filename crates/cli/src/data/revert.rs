@@ -12,7 +12,7 @@ use kvraft_client::Client;
 use kvraft_input::Limit;
 use kvraft_migrate::{
     restore::{RestorePoint, parse_time},
-    revert::{Backup, Options, Revert, Source},
+    revert::{Backup, Options, Revert, Source, find_deletions},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +27,7 @@ use crate::{
     output::{WriteOut, to_stderr},
 };
 
-/// Neither a revision nor a backup was given, which is a usage error.
+/// The command has only listed deletions, because it needs a revision.
 const EXIT_USAGE: u8 = 2;
 
 /// Some keys were skipped because of a conflict, an ended lease, their size or a Kubernetes check.
@@ -38,18 +38,20 @@ const EXIT_INCOMPLETE: u8 = 3;
 /// Lists the changes, and asks before it makes them. By default it only restores deleted keys. A
 /// key that another client changes in the meantime is skipped. After an interruption, run the same
 /// command again. Without --to or --from, it lists the recent deletions, each with the command that
-/// undoes it.
+/// undoes it. With only --from, it lists those in the backup if the backup's latest state has no
+/// key to bring back.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft revert user/ --prefix
   kvraft revert user/ --prefix --to 1080
   kvraft revert config --to 1080 --overwrite --yes
+  kvraft revert user/ --prefix --from ./backups
   kvraft revert user/ --prefix --from monday.db --dry-run
   kvraft revert user/ --prefix --from ./backups --at 2026-12-20T14:05:00Z
   kvraft revert /registry/ --prefix --namespace shop --to 1080
 
 Exit codes: 0 on success; 3 if keys were skipped because of a conflict, an ended lease, their size
-or Kubernetes; 2 without --to or --from; 1 on an error, or if the changes were not confirmed.")]
+or Kubernetes; 2 if it only listed deletions; 1 on an error, or if the changes were not confirmed.")]
 pub(crate) struct RevertArgs {
     #[command(flatten)]
     span: Span,
@@ -110,6 +112,7 @@ pub(crate) async fn run(args: RevertArgs) -> Result<ExitCode> {
 
 async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) -> Result<ExitCode> {
     let bounds = args.span.clone().bounds()?;
+    let terminal = Terminal { abort: stop.clone(), ..Terminal::default() };
     let backup;
     let source = match &args.from {
         None => Source::History(args.to.context("specify --to or --from")?),
@@ -118,7 +121,6 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
             client.get(bounds.0.clone()).await?;
             let revision = args.to.map(|revision| RestorePoint::Revision(Revision(revision)));
             let point = revision.or_else(|| args.at.map(RestorePoint::Time));
-            let terminal = Terminal { abort: stop.clone(), ..Terminal::default() };
             let open = || Backup::open_range(path, point, &bounds, &terminal);
             backup = tokio::task::block_in_place(open)?;
             Source::Backup(&backup)
@@ -129,12 +131,36 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
     options.delete_new = args.delete_new;
     options.fallback_lease = args.fallback_lease;
     options.force = args.force;
-    let mut revert = Revert::new(client, bounds, source, options).await?;
+    let mut revert = Revert::new(client, bounds.clone(), source, options).await?;
     if let Some(name) = &args.namespace {
         revert.set_namespace(name);
     }
+    let (code, write_count) = preview_and_apply(&revert, client, args).await?;
+    // A running continuous backup has saved the deletion too, so its latest state lacks the keys.
+    let (Some(path), None, None, 0) = (&args.from, args.to, args.at, write_count) else {
+        return Ok(code);
+    };
+    let is_script = args.yes || args.dry_run;
+    // A script expects the counts in the last line.
+    if is_script && args.common.output.write_out == WriteOut::Json {
+        return Ok(code);
+    }
+    let find = || find_deletions(path, &bounds, args.namespace.as_deref(), &terminal);
+    let found = tokio::task::block_in_place(find)?;
+    deletions::show(&found, client, args)?;
+    // A script that repeats a finished revert still succeeds.
+    let is_done = found.newest.is_empty() || (is_script && revert.key_count() > 0);
+    Ok(if is_done { code } else { ExitCode::from(EXIT_USAGE) })
+}
+
+/// Returns the exit code, and the number of keys that were changed, or would be in a dry run.
+async fn preview_and_apply(
+    revert: &Revert<'_>,
+    client: &Client,
+    args: &RevertArgs,
+) -> Result<(ExitCode, u64)> {
     let commands = Commands::new(client, args);
-    let start = |pass| Listing::new(&revert, &commands, pass, args.common.output.write_out);
+    let start = |pass| Listing::new(revert, &commands, pass, args.common.output.write_out);
     if args.dry_run || !args.yes {
         let mut listing = start(if args.dry_run { Pass::DryRun } else { Pass::Confirmation });
         revert
@@ -142,10 +168,10 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
             .await?;
         listing.finish()?;
         if args.dry_run {
-            return Ok(ExitCode::SUCCESS);
+            return Ok((ExitCode::SUCCESS, listing.write_count()));
         }
         if listing.write_count() == 0 && args.common.output.write_out == WriteOut::Simple {
-            return Ok(exit_code(&listing));
+            return Ok((exit_code(&listing), 0));
         }
         if listing.write_count() > 0 {
             confirm(listing.write_count()).await?;
@@ -159,7 +185,7 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
         format!("the revert stopped after at least {count} changes")
     })?;
     listing.finish()?;
-    Ok(exit_code(&listing))
+    Ok((exit_code(&listing), listing.write_count()))
 }
 
 fn exit_code(listing: &Listing<'_>) -> ExitCode {

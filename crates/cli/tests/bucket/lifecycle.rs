@@ -50,6 +50,26 @@ fn idle_backup_writes_nothing_and_a_stop_saves_everything() {
     for reason in ["another cluster", "is closed"] {
         assert_fails(&site.run(&format!("backup --continuous {PREFIX}")), &[reason]);
     }
+
+    // The restored cluster continues the closed backup, and so does the next one while it runs.
+    let mut running = None;
+    let mut revisions = Vec::new();
+    for _ in 0..2 {
+        site.server.kill();
+        fs::remove_dir_all(&site.server.data).unwrap();
+        let data = site.server.data.display();
+        success(&site.run(&format!("restore {PREFIX} --data-dir {data}")));
+        site.server.start(&[]);
+        site.server.put("restored", "1");
+        let backup = running.get_or_insert_with(|| site.back_up(PREFIX));
+        revisions.push(backup.wait_for("revision", site.change(1)));
+        backup.wait_for("restorable", 1);
+    }
+    running.unwrap().stop();
+    site.back_up(PREFIX).wait_for("revision", site.change(1));
+    assert!(site.restore(PREFIX) > revisions[1]);
+    let verified = site.run(&format!("backup --verify {PREFIX}"));
+    assert_succeeds(&verified, &["revisions 2 to ", &format!(" to {} and ", revisions[0])]);
 }
 
 #[test]

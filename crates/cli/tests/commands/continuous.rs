@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use kvraft_backup::archive::{Archive, base_name};
+use kvraft_backup::archive::{Archive, Mark, base_name};
 use kvraft_base::{Prng, Revision};
 use kvraft_client::{
     Client,
@@ -21,12 +21,13 @@ use kvraft_client::{
 use kvraft_launcher::Guard;
 use kvraft_migrate::continuous::{self, Policy};
 use kvraft_server::RealDisk;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio_util::sync::CancellationToken;
 
 use crate::doubles::{NoMessages, proxy_without};
 use crate::nodes::{
-    KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, cluster, found, nodes, run,
-    server_with_client, spawn, text,
+    KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, client_builder, cluster, found,
+    nodes, run, server_with_client, spawn, success, text,
 };
 
 struct Backup {
@@ -266,13 +267,18 @@ async fn backup_that_ends_with_a_deletion_resumes_only_in_the_same_history() {
     client.txn(transaction(nested)).await.unwrap();
     Backup::start(&folder, &server).wait_for_revision(&server, 3);
     for expected in ["resuming after revision 3", "the backup of another cluster"] {
-        let connect = |_: &[String]| anyhow::Ok(server.connect());
         let policy = Policy { keep: TEST_TIME_MAX, base_every: TEST_TIME_MAX };
         let reporter = Arc::new(NoMessages);
         let metrics = continuous::Metrics::default();
         let stop = CancellationToken::new();
-        let run =
-            continuous::run(server.connect(), &connect, &folder, policy, reporter, metrics, &stop);
+        let run = continuous::run(
+            client_builder(&server.client),
+            &folder,
+            policy,
+            reporter,
+            metrics,
+            &stop,
+        );
         let message = format!("{:#}", run.await.unwrap_err());
         assert!(message.contains(expected), "{message}");
         server.kill();
@@ -326,4 +332,116 @@ async fn restore_metadata(missing_call: &'static str, revision: &str) {
     assert!(!nodes[1].execute(&["get", "x"]).status.success(), "authentication is on");
     let leases = connect(&nodes[1]).build().unwrap().lease_list().await.unwrap().leases;
     assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [2]);
+}
+
+/// The command that `kvraft revert` lists restores keys whose history the cluster has compacted.
+#[test]
+fn revert_finds_a_compacted_deletion_in_the_backup() {
+    let server = cluster("continuous-revert", 1).remove(0);
+    let folder = server.data.with_extension("backups");
+    let snapshot = server.data.with_extension("db");
+    let mut backup = Backup::start(&folder, &server);
+    backup.wait_for_revision(&server, 2);
+    for key in ["user/1", "user/2", "user/kept"] {
+        server.put(key, "x");
+    }
+    server.wait(&["del", "--range", "user/1", "user/3"], |_| true);
+    server.put("later", "x");
+    server.wait(&["backup", text(&snapshot)], |_| true);
+    backup.wait_for_revision(&server, 7);
+    server.wait(&["compact", "7"], |_| true);
+
+    let revert = |flags: &[&str]| {
+        server.execute(&[&["revert", "user/", "--prefix", "--command-timeout=4m"], flags].concat())
+    };
+    assert_fails(&revert(&[]), &["up to revision 7, add --from"]);
+    for from in [&folder, &snapshot].map(|path| format!("--from={}", text(path))) {
+        let command = format!("kvraft revert user/ --prefix --to 5 {from}");
+        assert_fails(&revert(&[&from]), &["revision 6: 2 keys", &command]);
+        assert_succeeds(&revert(&[&from, "--yes"]), &["Nothing reverted", &command]);
+        assert_succeeds(&revert(&[&from, "--to=5", "--dry-run"]), &["2 restore"]);
+    }
+}
+
+/// Writes a key, waits until the backup has it, and returns its revision and a time at which it was
+/// the newest.
+fn save_write(backup: &Backup, server: &Node, value: &str) -> (i64, u64) {
+    server.put("key", value);
+    let revision = server.status()["header"]["revision"].as_i64().unwrap();
+    let newest_mark = || {
+        let archive = Archive::open(&RealDisk::inspect(&backup.folder).ok()?).ok()?;
+        archive.choose(Some(Revision(revision))).ok()?.mark()
+    };
+    let is_saved = |mark: &Mark| mark.revision == Revision(revision);
+    let mark = server.wait_for(|| newest_mark().filter(is_saved).ok_or_else(|| backup.log()));
+    (revision, mark.wall_ms)
+}
+
+/// One backup process outlives a recovery and a restore. Its endpoints also lead to a member that
+/// has survived from the first cluster, and to a foreign cluster that was restored.
+#[test]
+fn backup_continues_with_each_successor_and_ignores_other_clusters() {
+    let mut servers = cluster("continuous-successor", 2);
+    let mut foreign = cluster("continuous-foreign", 1).remove(0);
+    foreign.put("key", "foreign");
+    foreign.kill();
+    let folder = servers[0].data.with_extension("backups");
+    let endpoints = [&foreign, &servers[1], &servers[0]].map(|node| &*node.client).join(",");
+    let backup = Backup::start_with(&folder, &endpoints, &["--command-timeout=2s"]);
+    let mut saved = vec![save_write(&backup, &servers[0], "0")];
+
+    servers.iter_mut().for_each(|server| server.kill());
+    let recover = |node: &Node| {
+        success(&run(&["recover", "--force-new-cluster", "--yes", "--data-dir", text(&node.data)]))
+    };
+    let exported = foreign.data.with_extension("db");
+    success(&run(&["export", text(&exported), "--data-dir", text(&foreign.data)]));
+    fs::remove_dir_all(&foreign.data).unwrap();
+    success(&run(&["restore", text(&exported), "--data-dir", text(&foreign.data)]));
+    foreign.start(&[]);
+    foreign.wait_for_text("its keys differ from the saved ones", || backup.log());
+    recover(&servers[0]);
+    servers[0].start(&[]);
+    saved.push(save_write(&backup, &servers[0], "1"));
+    servers[1].start(&[]);
+    saved.push(save_write(&backup, &servers[0], "2"));
+
+    // The restore goes back to the first cluster's state, while the backup is stopped.
+    drop(backup);
+    servers[0].kill();
+    fs::remove_dir_all(&servers[0].data).unwrap();
+    let first = format!("--revision={}", saved[0].0);
+    success(&run(&["restore", text(&folder), &first, "--data-dir", text(&servers[0].data)]));
+    servers[0].start(&[]);
+    servers[0].wait(&["get", "key"], |printed| printed == "key\n0\n");
+    let backup = Backup::start_with(&folder, &endpoints, &["--command-timeout=2s"]);
+    saved.push(save_write(&backup, &servers[0], "3"));
+
+    success(&run(&["backup", "--verify", text(&folder)]));
+    for (value, (_, wall_ms)) in saved.iter().enumerate() {
+        let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(*wall_ms) * 1_000_000);
+        let at = format!("--at={}", time.unwrap().format(&Rfc3339).unwrap());
+        let revert = ["revert", "key", "--overwrite", "--yes", "--from", text(&folder), &at];
+        success(&servers[0].execute(&[&revert[..], &["--command-timeout=4m"]].concat()));
+        assert_eq!(servers[0].wait(&["get", "key"], |_| true), format!("key\n{value}\n"));
+    }
+}
+
+/// A cluster that is founded again has the saved id. Once it has passed the saved revision and
+/// compacted it, only its keys tell it apart.
+#[test]
+fn backup_rejects_a_cluster_with_the_same_id_after_a_compaction() {
+    let mut server = cluster("continuous-twin", 1).remove(0);
+    let folder = server.data.with_extension("backups");
+    save_write(&Backup::start(&folder, &server), &server, "saved");
+    server.kill();
+    fs::remove_dir_all(&server.data).unwrap();
+    found(std::slice::from_mut(&mut server), &[]);
+    for key in ["first", "other", "a", "b"] {
+        server.put(key, "1");
+    }
+    server.wait(&["compact", "5"], |_| true);
+    let mut backup = Backup::start(&folder, &server);
+    assert!(!backup.running.wait_for_end(TEST_TIME_MAX).unwrap().success());
+    assert!(backup.log().contains("the backup of another cluster"), "{}", backup.log());
 }

@@ -1,6 +1,6 @@
 //! Follows the guide's procedure for damaged logs that block the election.
 
-use std::{collections::BTreeMap, fs};
+use std::fs;
 
 use crate::{
     fixtures::flip_bit,
@@ -48,41 +48,28 @@ fn blocked_cluster(name: &str, third_count: usize, damaged: [usize; 2]) -> Vec<N
     nodes
 }
 
-/// Runs the guide's command that contains `words` on a server's directory.
-fn run_step(words: &str, node: &Node, replacements: &[(&str, &str)]) -> String {
+/// Runs the guide's command that contains `words`.
+fn run_step(words: &str, replacement: (&str, &str)) -> String {
     let blocks = code_blocks("docs/guides/operations.md", "sh");
     let block = blocks.iter().find(|block| block.contains(words)).unwrap();
-    let script = substitute(block, &[replacements, &[("DIR", text(&node.data))]].concat());
-    run_script(&folder("damaged-logs-shell"), &script)
+    run_script(&folder("damaged-logs-shell"), &substitute(block, &[replacement]))
 }
 
 /// Returns the chosen server, and the number of writes that had to be repeated.
 fn follow_guide(nodes: &mut [Node]) -> (usize, usize) {
     nodes.iter_mut().for_each(|node| node.kill());
-    let end_of = |(at, node)| {
-        let printed = run_step("log ends", node, &[]);
-        let position = printed.split(' ').find_map(|word| word.split_once('@')).unwrap();
-        (position.1.parse::<u64>().unwrap(), position.0.parse::<u64>().unwrap(), at)
-    };
-    let (term, index, chosen) = nodes.iter().enumerate().map(end_of).max().unwrap();
-    let term = term.to_string();
-    let index = index.to_string();
-    let list = |node| run_step("awk", node, &[("TERM", &term), ("INDEX", &index)]);
-    let lists: String = nodes.iter().map(list).collect();
-    let parse = |line: &str| {
-        let index: u64 = line.split_once('.').unwrap().0.parse().unwrap();
-        let quoted: Vec<_> = line.split('"').collect();
-        Some((index, ((*quoted.get(1)?).to_owned(), (*quoted.get(3)?).to_owned())))
-    };
-    let writes: BTreeMap<_, _> = lists.lines().filter_map(parse).collect();
+    let directories: Vec<_> = nodes.iter().map(|node| text(&node.data)).collect();
+    let compared = run_step("kvraft compare", ("copy-a copy-b copy-c", &directories.join(" ")));
+    let is_chosen = |directory: &&str| compared.contains(&format!("Continue with {directory}."));
+    let chosen = directories.iter().position(is_chosen).unwrap();
+    let writes: Vec<_> = compared.lines().filter(|line| line.starts_with("  ")).collect();
 
-    let printed = run_step("DIR --yes", &nodes[chosen], &[]);
+    let printed = run_step("DIR --yes", ("DIR", text(&nodes[chosen].data)));
     let cluster = printed.split([' ', ',']).find(|word| word.starts_with("0x")).unwrap();
     nodes[chosen].start(&["--cluster-id", cluster]);
-    for (key, value) in writes.values() {
-        nodes[chosen].put(key, value);
-    }
     let through = nodes[chosen].client.clone();
+    let script = format!("export KVRAFT_ENDPOINTS={through}\n{}", writes.join("\n"));
+    run_script(&folder("damaged-logs-writes"), &script);
     for at in (0..3).filter(|at| *at != chosen) {
         fs::remove_dir_all(&nodes[at].data).unwrap();
         nodes[at].start(&["--join", &through]);

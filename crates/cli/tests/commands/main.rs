@@ -39,6 +39,7 @@ mod promises;
 mod recover;
 mod reference;
 mod refusals;
+mod rehearse;
 mod released;
 mod replay;
 #[cfg(target_os = "linux")]

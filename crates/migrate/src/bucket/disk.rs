@@ -68,6 +68,8 @@ pub(crate) struct BucketDisk {
     pub(super) directory: Arc<Mutex<Directory>>,
     /// The numbered manifest from which the files were read.
     number: Option<u64>,
+    /// The cluster that the inspected manifest names.
+    pub(crate) cluster: Option<u64>,
     /// The copy of downloaded bytes. A writer has none, because its files change.
     pub(crate) spool: Option<Arc<Mutex<Spool>>>,
 }
@@ -76,7 +78,7 @@ impl BucketDisk {
     pub(super) fn new(store: Store, files: BTreeMap<String, FileEntry>) -> Self {
         let files = files.into_iter().map(|(name, entry)| (name, Arc::new(entry.into()))).collect();
         let directory = Arc::new(Directory { files, ..Directory::default() }.into());
-        Self { store, directory, number: None, spool: None }
+        Self { store, directory, number: None, cluster: None, spool: None }
     }
 
     /// Keeps a local copy of the bytes that are read from now on.
@@ -89,7 +91,8 @@ impl BucketDisk {
     pub(crate) fn inspect(store: &Store) -> anyhow::Result<Option<Self>> {
         let Some(Newest { manifest, .. }) = block_on(Newest::read(store))? else { return Ok(None) };
         let number = (!manifest.is_legacy()).then_some(manifest.number);
-        Ok(Some(Self { number, ..Self::new(store.clone(), manifest.files) }))
+        let cluster = Some(manifest.cluster);
+        Ok(Some(Self { number, cluster, ..Self::new(store.clone(), manifest.files) }))
     }
 
     /// Returns the URL of a lost manifest that is newer than the inspected one.

@@ -45,7 +45,7 @@ pub(super) enum Status {
     /// The writer may still be running.
     #[default]
     Running = 0,
-    /// The backup may only be read, because its cluster has lost the saved history.
+    /// The cluster has lost the saved history, so only a successor may continue the backup.
     Closed = 1,
     /// The writer has made its last commit.
     Stopped = 2,

@@ -71,7 +71,7 @@ struct Process {
 
 impl Process {
     fn start(store: Store) -> Result<Self> {
-        let bucket = BucketWriter::take_over(&store, CLUSTER, |_| Ok(()))?;
+        let bucket = BucketWriter::take_over(&store, CLUSTER, false, |_| Ok(()))?;
         let archive = bucket.update(|| match ArchiveWriter::resume(bucket.disk())? {
             Some(resumed) => Ok(resumed),
             None => Ok(ArchiveWriter::start(bucket.disk(), None, CLUSTER, polled(Revision(1)), 0)?),
@@ -270,7 +270,8 @@ fn idle_writer_commits_only_when_needed() {
     block_on(revoke_tokens(&store, u64::MAX)).unwrap();
     (0..2).for_each(|_| writer.heartbeat(now).unwrap());
     assert_eq!(newest(&store).number, number + 1);
-    let take_over = || BucketWriter::take_over(&store, CLUSTER, |_| anyhow::bail!("must wait"));
+    let take_over =
+        || BucketWriter::take_over(&store, CLUSTER, false, |_| anyhow::bail!("must wait"));
     assert!(take_over().is_err());
     writer.stop().unwrap();
     assert!(writer.heartbeat(now).is_err());
@@ -297,7 +298,8 @@ fn continue_released_bucket(commit: &str, quirk: Option<Quirk>) -> Store {
     }
     let released = Archive::open(&inspect(&store)).unwrap().choose(None).unwrap().revision();
     assert_eq!(released, Revision(370));
-    let bucket = BucketWriter::take_over(&store, newest(&store).cluster, |_| Ok(())).unwrap();
+    let bucket =
+        BucketWriter::take_over(&store, newest(&store).cluster, false, |_| Ok(())).unwrap();
     let archive = bucket.update(|| Ok(ArchiveWriter::resume(bucket.disk())?)).unwrap().unwrap();
     let mut process = Process { store: store.clone(), bucket, archive };
     (0..20).for_each(|_| process.append(4000).unwrap());
@@ -340,7 +342,7 @@ fn commit_of_the_old_writer_during_a_takeover_prevents_the_conversion() {
     let wait = |newest: &Newest| {
         block_on(legacy::commit(&store, &mut newest.manifest.clone(), PutMode::Overwrite)).map(drop)
     };
-    let error = BucketWriter::take_over(&store, CLUSTER, wait).err().unwrap();
+    let error = BucketWriter::take_over(&store, CLUSTER, false, wait).err().unwrap();
     assert!(error.to_string().contains("another process"), "{error}");
     assert!(newest(&store).is_legacy());
 }
@@ -398,7 +400,7 @@ fn writer_of_a_deleted_backup_cannot_replace_its_successor() {
     block_on(store.delete_if("", |_| true)).unwrap();
     // The first number derives from the clock's milliseconds.
     std::thread::sleep(std::time::Duration::from_millis(2));
-    BucketWriter::take_over(&store, CLUSTER + 1, |_| Ok(())).unwrap();
+    BucketWriter::take_over(&store, CLUSTER + 1, false, |_| Ok(())).unwrap();
     assert!(paused.append(1).unwrap_err().to_string().contains("another process"));
     assert_eq!(newest(&store).cluster, CLUSTER + 1);
 }
@@ -407,7 +409,7 @@ fn writer_of_a_deleted_backup_cannot_replace_its_successor() {
 fn any_range_is_read_correctly_and_ascending_reads_fetch_each_object_once() {
     let link = Faulty::reliable(&bucket().0, None);
     let mut prng = Prng::new(1);
-    let writer = BucketWriter::take_over(&connect(&link), CLUSTER, |_| Ok(())).unwrap();
+    let writer = BucketWriter::take_over(&connect(&link), CLUSTER, false, |_| Ok(())).unwrap();
     let file = writer.disk().create("f").unwrap();
     let mut bytes = vec![0; 512 + 30 * 40_000 + 99];
     prng.fill(&mut bytes);
@@ -476,12 +478,12 @@ fn missing_object_is_named_and_earlier_revisions_stay_restorable() {
 #[test]
 fn unsafe_prefix_or_store_is_refused() {
     let refusal = |store: &Store, cluster| {
-        BucketWriter::take_over(store, cluster, |_| Ok(())).err().unwrap().to_string()
+        BucketWriter::take_over(store, cluster, false, |_| Ok(())).err().unwrap().to_string()
     };
     let (objects, store) = bucket();
     let mut process = Process::start(store.clone()).unwrap();
     assert!(refusal(&store, CLUSTER + 1).contains("another cluster"));
-    let second = BucketWriter::take_over(&store, CLUSTER, |_| process.append(1));
+    let second = BucketWriter::take_over(&store, CLUSTER, false, |_| process.append(1));
     assert!(second.err().unwrap().to_string().contains("another process"));
     process.append(1).unwrap();
 
@@ -527,7 +529,7 @@ fn refused_takeover_changes_no_object() {
         let contents = || Vec::from_iter(keys(&objects).into_iter().map(read));
         let before = contents();
         let link = connect(&Faulty::reliable(&objects, quirk));
-        let error = BucketWriter::take_over(&link, cluster, |_| Ok(())).err().unwrap();
+        let error = BucketWriter::take_over(&link, cluster, false, |_| Ok(())).err().unwrap();
         assert!(contents() == before, "seed {seed}: {error}");
     }
 }

@@ -37,11 +37,12 @@ impl BucketWriter {
     pub(crate) fn start(
         store: Store,
         cluster: u64,
+        has_successor: bool,
         reporter: Arc<dyn Reporter>,
         stop: CancellationToken,
     ) -> Result<Arc<Self>> {
         let wait = |newest: &Newest| wait_for_writer(&store, newest, &*reporter, &stop);
-        let mut writer = Self::take_over(&store, cluster, wait)?;
+        let mut writer = Self::take_over(&store, cluster, has_successor, wait)?;
         writer.disk.store = store.clone().retry_until(stop.clone(), Arc::clone(&reporter));
         warn(&*reporter, "checking the objects", writer.audit(&store, Scope::Newest));
         let writer = Arc::new(writer);

@@ -40,6 +40,8 @@ pub(crate) struct BucketWriter {
     pub(super) disk: BucketDisk,
     /// The manifest with which this writer took over.
     pub(super) first: Manifest,
+    /// The cluster that the next commit names.
+    cluster: AtomicU64,
     next_number: AtomicU64,
     /// The last commit, or the reason why this writer has ended. Held for a whole update.
     committed: Mutex<Result<Committed, String>>,
@@ -59,9 +61,11 @@ struct Committed {
 
 impl BucketWriter {
     /// Commits a manifest with the next epoch. Calls `wait` first if a writer may be running.
+    /// `cluster` is the saved one. Only its successor may continue a closed backup.
     pub(super) fn take_over(
         store: &Store,
         cluster: u64,
+        has_successor: bool,
         wait: impl FnOnce(&Newest) -> Result<()>,
     ) -> Result<Self> {
         let url = store.url("");
@@ -69,7 +73,7 @@ impl BucketWriter {
             Some(newest) => {
                 let manifest = &newest.manifest;
                 ensure!(manifest.cluster == cluster, "{url}: {}", ArchiveError::OtherCluster);
-                ensure!(manifest.status != Status::Closed, closed(store));
+                ensure!(has_successor || manifest.status != Status::Closed, closed(store));
                 reject_lost_manifest(store, manifest)?;
                 if manifest.status == Status::Running {
                     wait(&newest)?;
@@ -92,6 +96,7 @@ impl BucketWriter {
         let committed = Committed { committer, at, needs_receipt: false, next_receipt_at: at };
         Ok(Self {
             disk,
+            cluster: AtomicU64::new(cluster),
             next_number: AtomicU64::new(0),
             committed: Mutex::new(Ok(committed)),
             retired: Mutex::new(first.retired.clone()),
@@ -109,6 +114,12 @@ impl BucketWriter {
 
     pub(crate) fn url(&self) -> String {
         self.disk.store.url("")
+    }
+
+    /// Names another cluster in the manifest. Call this within the [`Self::update`] that starts its
+    /// changes, so that both are committed together.
+    pub(crate) fn set_cluster(&self, cluster: u64) {
+        self.cluster.store(cluster, Ordering::Relaxed);
     }
 
     /// Runs `change`, and makes its writes durable atomically. After a failure, all updates fail.
@@ -155,7 +166,7 @@ impl BucketWriter {
         self.finish(Status::Stopped, format!("{}: the backup has stopped", self.url()))
     }
 
-    /// Makes the last commit: no writer can change the backup afterwards.
+    /// Makes the last commit: only the cluster's successor can continue the backup afterwards.
     pub(crate) fn close(&self) -> Result<()> {
         self.finish(Status::Closed, closed(&self.disk.store))
     }
@@ -210,7 +221,8 @@ impl BucketWriter {
             entries.extend(directory.lost_bases.clone());
             (entries, mem::take(&mut directory.removed))
         };
-        let mut manifest = Manifest { cluster: self.first.cluster, status, ..Manifest::default() };
+        let cluster = self.cluster.load(Ordering::Relaxed);
+        let mut manifest = Manifest { cluster, status, ..Manifest::default() };
         for (index, (name, entry)) in entries.iter().rev().enumerate() {
             // Only the last file still grows. A file's first frame gets its own object, because a
             // search by time reads only that.
@@ -306,7 +318,8 @@ fn reject_lost_manifest(store: &Store, newest: &Manifest) -> Result<()> {
 fn closed(store: &Store) -> String {
     format!(
         "{}: this backup is closed, because another cluster with the same id did not continue its \
-         history. It can still be restored. To back up this cluster, use a new prefix",
+         history. It can still be restored, and then continues. To back up this cluster instead, \
+         use a new prefix",
         store.url("")
     )
 }

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{
     EtcdFile, QuotaLimits,
-    archive::{Archive, base_name},
+    archive::{Archive, ArchiveError, base_name},
 };
 use kvraft_base::{DiskFile, Revision, units::format_size};
 use kvraft_kv::Metadata;
@@ -18,7 +18,7 @@ use super::{
     Backup, Policy, TICK, is_transient,
     poll::{ACCOUNTS_FILE, read_quotas},
 };
-use crate::{advice::quote, download::Accept};
+use crate::{advice::quote, download::Accept, read_header};
 
 /// Delay before retrying a failed full backup (base), if the changes can still be restored from an
 /// older one.
@@ -64,6 +64,9 @@ impl Base {
         let Backup { destination, reporter, .. } = backup.clone();
         let file = destination.stage(PARTIAL_FILE)?;
         let server = download(backup, &*file).await?;
+        // A proxy can lead to another cluster without a new connection.
+        let cluster = read_header(&backup.client).await?.cluster_id;
+        ensure!(cluster == backup.source.cluster, ArchiveError::OtherCluster);
         // A server of an older release omits its quotas, which must not make every base outdated.
         let omitted_quotas = match EtcdFile::open(&*file)?.quotas()? {
             Some(_) => QuotaLimits::new(),
@@ -313,7 +316,7 @@ mod tests {
     use kvraft_server::RealDisk;
 
     use super::*;
-    use crate::continuous::{Destination, Metrics};
+    use crate::continuous::{Destination, Finder, Metrics, Source};
 
     #[tokio::test]
     async fn failed_download_removes_the_partial_base() {
@@ -321,13 +324,16 @@ mod tests {
         let disk = RealDisk::open(folder.path()).unwrap();
         // This server never responds.
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = Client::builder()
+        let builder = Client::builder()
             .endpoints([server.local_addr().unwrap().to_string()])
             .request_timeout(Duration::from_millis(50));
-        let client = client.build().unwrap();
+        let client = builder.clone().build().unwrap();
+        let finder = Finder::new(builder.clone(), folder.path()).unwrap();
+        let source = Source { cluster: 7, predecessor: None, builder };
         let destination = Destination::Folder(disk.clone());
         let metrics = Metrics::default();
-        let backup = Backup { client, destination, metrics, reporter: Arc::new(()) };
+        let backup =
+            Backup { source, client, finder, destination, metrics, reporter: Arc::new(()) };
         let error = Base::save(backup).await.unwrap_err();
         assert!(is_transient(&error), "{error:#}");
         assert!(disk.open(PARTIAL_FILE).is_err());

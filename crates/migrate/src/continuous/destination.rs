@@ -14,11 +14,14 @@ use kvraft_client::Client;
 use kvraft_server::RealDisk;
 use tokio_util::sync::CancellationToken;
 
-use super::folder::{self, MOVE_DAMAGED_FILE};
+use super::{
+    folder::{self, MOVE_DAMAGED_FILE},
+    source::Source,
+};
 use crate::{
     Reporter,
     bucket::{BucketWriter, Store},
-    file, read_header,
+    file,
 };
 
 #[derive(Clone)]
@@ -31,16 +34,21 @@ impl Destination {
     /// Becomes the only writer of `path`. `stop` ends the background work for a bucket.
     pub(super) async fn open(
         path: &Path,
+        source: &Source,
         client: &Client,
         reporter: Arc<dyn Reporter>,
         stop: CancellationToken,
     ) -> Result<Self> {
         let Some(store) = Store::open(path)? else {
-            folder::check(path, client).await?;
+            // The checks of a successor have already read the folder.
+            if source.predecessor.is_none() {
+                folder::check(path, client).await?;
+            }
             return Ok(Self::Folder(RealDisk::open(path)?));
         };
-        let cluster = read_header(client).await?.cluster_id;
-        let start = move || BucketWriter::start(store, cluster, reporter, stop);
+        let saved = source.predecessor.unwrap_or(source.cluster);
+        let has_successor = source.predecessor.is_some();
+        let start = move || BucketWriter::start(store, saved, has_successor, reporter, stop);
         Ok(Self::Bucket(tokio::task::spawn_blocking(start).await??))
     }
 
@@ -94,7 +102,7 @@ impl Destination {
         }
     }
 
-    /// Ends a backup in a bucket permanently. A folder has no such mark.
+    /// Closes a backup in a bucket to its cluster. A folder has no such mark.
     pub(super) async fn close(self) -> Result<()> {
         match self {
             Self::Folder(_) => Ok(()),
@@ -152,9 +160,11 @@ impl Destination {
         self.disk().open(name).is_err_and(|error| error.kind == DiskErrorKind::NotFound)
     }
 
-    /// Frees the name of a damaged changes file that starts after `revision`.
-    pub(super) fn remove_damaged(&self, revision: Revision) {
+    /// Prepares a new changes file of `cluster` that starts after `revision`: frees its name if a
+    /// damaged file has it. Call this within [`Self::update`].
+    pub(super) fn prepare_start(&self, cluster: u64, revision: Revision) {
         if let Self::Bucket(writer) = self {
+            writer.set_cluster(cluster);
             writer.disk().remove_damaged(revision);
         }
     }

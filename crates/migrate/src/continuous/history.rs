@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kvraft_backup::archive::{ArchiveError, Place};
+use kvraft_backup::archive::{ArchiveError, Evidence, Place};
 use kvraft_client::{
     Client, Error,
     proto::{
@@ -17,7 +17,10 @@ use kvraft_client::{
 use kvraft_kv::KeyValue;
 use tonic::Code;
 
-use super::{Backup, key_value};
+use super::{
+    Backup, key_value,
+    source::{compare_keys, read_inherited_keys},
+};
 use crate::read_header;
 
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,11 +28,36 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fails if the cluster provably lacks the change at `place`. If it has the saved id, this also
 /// closes the destination, because later writes and compactions remove the proof.
 pub(super) async fn check(backup: &Backup, place: &Place) -> Result<()> {
-    if !is_continued(&backup.client, place).await? {
+    if !is_continued(&backup.client, place).await? || has_other_keys(backup, place).await? {
         backup.destination.clone().close().await.context(ArchiveError::OtherCluster)?;
         bail!(ArchiveError::OtherCluster);
     }
     Ok(())
+}
+
+/// Whether the cluster's keys contradict the saved ones. They are the only evidence once the
+/// cluster has compacted the history at `place`.
+async fn has_other_keys(backup: &Backup, place: &Place) -> Result<bool> {
+    match read(&backup.client, &Bytes::from_static(b"\0"), place.revision.0).await {
+        Err(error) if is_compacted(&error) => {}
+        read => return read.map(|_| false),
+    }
+    let keys = read_inherited_keys(&backup.client, place.revision).await?;
+    match compare_keys(backup.finder.path().to_owned(), keys).await {
+        Ok(evidence) => Ok(evidence == Evidence::Contradicting),
+        // A damaged backup needs a new base most of all.
+        Err(error) => {
+            backup.reporter.warn(&format!("continuing without a check: {error:#}"));
+            Ok(false)
+        }
+    }
+}
+
+fn is_compacted(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(Error::Compacted { .. } | Error::Refused { code: Code::OutOfRange, .. })
+    )
 }
 
 /// Whether the cluster may have the change at `place`. Fails if it has another id.
@@ -52,10 +80,7 @@ async fn lacks_change(client: &Client, place: &Place) -> Result<bool> {
         }
         anyhow::Ok(found.is_some() || !was_deleted(client, &key, revision).await?)
     };
-    compare.await.or_else(|error| match error.downcast_ref() {
-        Some(Error::Compacted { .. } | Error::Refused { code: Code::OutOfRange, .. }) => Ok(false),
-        _ => Err(error),
-    })
+    compare.await.or_else(|error| if is_compacted(&error) { Ok(false) } else { Err(error) })
 }
 
 /// Whether `revision` deleted `key`, which does not exist at that revision.

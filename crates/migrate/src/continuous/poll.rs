@@ -3,7 +3,7 @@
 //! etcd and older kvraft servers lack `kvraft.v1.Backup`. For them, each poll assembles the whole
 //! metadata from etcd's API, and changes between two polls are not ordered against revisions.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -14,13 +14,21 @@ use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate}
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
-use super::{Backup, TICK, bases::download, is_transient, wall_ms};
+use super::{
+    Backup, TICK,
+    bases::download,
+    is_transient,
+    source::{Finder, Source},
+    wall_ms,
+};
 use crate::read_header;
 
 /// The poll interval. It bounds the backup's lag and the precision of `restore --at`.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The poll interval without `kvraft.v1.Backup`. It is longer, because each poll lists all leases.
 const FALLBACK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failed check of a possible successor, which can read a whole base.
+const SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 const LEASE_LOOKUPS_IN_FLIGHT: usize = 128;
 /// Temporary file for a snapshot, which is the only way to read password hashes through etcd's API.
 pub(super) const ACCOUNTS_FILE: &str = "accounts.part";
@@ -54,6 +62,45 @@ pub(super) struct Sample {
     pub(super) quotas: Option<QuotaLimits>,
 }
 
+/// The error with which the backup of a cluster ends once its successor is found.
+#[derive(Debug)]
+pub(super) struct Replaced(pub(super) Box<Source>);
+
+impl fmt::Display for Replaced {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster {:x} has replaced the saved one", self.0.cluster)
+    }
+}
+
+impl std::error::Error for Replaced {}
+
+/// The search for a successor during one outage.
+struct Search {
+    finder: Finder,
+    not_before: Instant,
+}
+
+impl Search {
+    fn new(backup: &Backup) -> Self {
+        Self { finder: backup.finder.clone(), not_before: Instant::now() }
+    }
+
+    async fn check(&mut self, backup: &Backup) -> Result<(), Replaced> {
+        if Instant::now() < self.not_before {
+            return Ok(());
+        }
+        match self.finder.find_successor(backup.source.cluster, &*backup.reporter).await {
+            Ok(None) => {}
+            Ok(Some(successor)) => return Err(Replaced(successor.into())),
+            Err(error) => {
+                backup.reporter.warn(&format!("cannot check a new cluster; retrying: {error:#}"));
+                self.not_before = Instant::now() + SEARCH_RETRY_INTERVAL;
+            }
+        }
+        Ok(())
+    }
+}
+
 pub(super) struct Poller {
     backup: Backup,
     cursor: Index,
@@ -73,9 +120,11 @@ impl Poller {
         stream::unfold(self, async |mut poller| Some((poller.next().await, poller)))
     }
 
-    /// Waits for the next sample. Retries while no server responds, and reports the outage.
+    /// Waits for the next sample. Retries while no server responds, and reports the outage. Fails
+    /// with [`Replaced`] if the cluster's successor responds instead.
     pub(super) async fn next(&mut self) -> Result<Sample> {
         let mut is_unavailable = false;
+        let mut search = None;
         loop {
             sleep_until(self.due).await;
             match self.poll().await {
@@ -90,6 +139,8 @@ impl Poller {
                     if !std::mem::replace(&mut is_unavailable, true) {
                         self.backup.reporter.warn(&format!("backup paused; retrying: {error:#}"));
                     }
+                    let search = search.get_or_insert_with(|| Search::new(&self.backup));
+                    search.check(&self.backup).await?;
                     self.due = Instant::now() + TICK;
                 }
                 Err(error) => return Err(error.context("reading users, roles and leases")),

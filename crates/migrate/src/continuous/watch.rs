@@ -4,9 +4,9 @@ use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use kvraft_backup::archive::Sequencer;
 use kvraft_base::Revision;
-use kvraft_client::{Client, Error, proto::etcdserverpb::WatchResponse};
+use kvraft_client::{Builder, Client, Error, proto::etcdserverpb::WatchResponse};
 
-use super::{Connect, TICK};
+use super::TICK;
 use crate::Reporter;
 
 /// Ticks without progress after which the watch switches servers. The limit doubles with each
@@ -16,8 +16,8 @@ const STALL_TICKS_MAX: u32 = 384;
 
 type Responses = BoxStream<'static, Result<WatchResponse, Error>>;
 
-pub(super) struct KeyWatch<'a> {
-    connect: Connect<'a>,
+pub(super) struct KeyWatch {
+    builder: Builder,
     /// A client used only for this watch, so that its preferred endpoint is always the server being
     /// watched.
     client: Client,
@@ -26,13 +26,13 @@ pub(super) struct KeyWatch<'a> {
     stalled_ticks_max: u32,
 }
 
-impl<'a> KeyWatch<'a> {
-    /// Watches through a new client with the endpoints of `template`.
-    pub(super) fn open(connect: Connect<'a>, template: &Client, after: Revision) -> Result<Self> {
-        let client = connect(&endpoint_names(template))?;
+impl KeyWatch {
+    /// Watches through a new client of `builder`.
+    pub(super) fn open(builder: Builder, after: Revision) -> Result<Self> {
+        let client = builder.clone().build()?;
         let responses = responses(&client, after);
         Ok(Self {
-            connect,
+            builder,
             client,
             responses,
             stalled_ticks: 0,
@@ -63,9 +63,9 @@ impl<'a> KeyWatch<'a> {
         let mut names = endpoint_names(&self.client);
         let next = names.iter().position(|name| *name == stalled).map_or(0, |at| at + 1);
         names.rotate_left(next);
-        match (self.connect)(&names) {
+        match self.builder.clone().endpoints(names).build() {
             Ok(client) => self.client = client,
-            Err(error) => reporter.warn(&format!("cannot switch to another server: {error:#}")),
+            Err(error) => reporter.warn(&format!("cannot switch to another server: {error}")),
         }
         let after = sequencer.received();
         let seconds = self.stalled_ticks_max;
@@ -113,8 +113,7 @@ mod tests {
         let bind = || TcpListener::bind("127.0.0.1:0");
         let servers = [bind().await.unwrap(), bind().await.unwrap()];
         let names = servers.each_ref().map(|server| server.local_addr().unwrap().to_string());
-        let connect = |names: &[String]| anyhow::Ok(Client::builder().endpoints(names).build()?);
-        let mut watch = KeyWatch::open(&connect, &connect(&names).unwrap(), Revision(1)).unwrap();
+        let mut watch = KeyWatch::open(Client::builder().endpoints(&names), Revision(1)).unwrap();
         let mut tick = |count, sequencer: &Sequencer| {
             (0..count).for_each(|_| watch.check_progress(sequencer, &()));
             watch.client.preferred().to_owned()

@@ -10,12 +10,12 @@ use kvraft_backup::{
 };
 use kvraft_base::{
     Disk, Entry, EntryKind, Index, Instant, LeaseId, MemberId, Members, MemoryTable, Records,
-    Revision, TableId, Term,
+    Revision, TableId, TableOp, Term,
 };
 use kvraft_kv::{
     Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesRequest, Command, Cursor, KeyValue, Kv,
     MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, RemovalQueue, Request,
-    Requester, Versions, WorkBudget,
+    Requester, StateHeader, Versions, WorkBudget,
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Options;
@@ -71,6 +71,7 @@ fn query(kv: &Kv, records: &dyn Records, query: Query) -> Answer {
 }
 
 pub(crate) struct Cluster {
+    pub(crate) id: u64,
     pub(crate) kv: Kv,
     table: MemoryTable,
     removing: RemovalQueue,
@@ -82,6 +83,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new() -> Self {
         let mut cluster = Self {
+            id: CLUSTER,
             kv: Kv::new(),
             table: MemoryTable::default(),
             removing: RemovalQueue::default(),
@@ -90,6 +92,21 @@ impl Cluster {
         };
         cluster.apply(Request::RaiseVersion { version: Versions::OF_BUILD.newest });
         cluster
+    }
+
+    /// The cluster `id` that a recovery or restore makes of this one's state, with a raised
+    /// revision.
+    pub(crate) fn successor(&mut self, id: u64, start: Revision) -> Self {
+        self.checkpoint();
+        let mut table = MemoryTable(self.table.0.clone());
+        for op in StateHeader::raised_rows(&table, start).expect("no damage") {
+            let TableOp::Put { table: id, key, value } = op else { unreachable!() };
+            table.0.insert((id, key), value);
+        }
+        let kv = Kv::load(&table, Versions::OF_BUILD).expect("no damage");
+        let removing = RemovalQueue::from_table(kv.applied());
+        let history = vec![(self.now_ms, State::read(&kv, &table))];
+        Self { id, kv, table, removing, now_ms: self.now_ms, history }
     }
 
     /// Applies a request as root. The state machine may reject it.
@@ -185,8 +202,8 @@ impl Backup {
         previous: Option<Self>,
     ) -> Result<Self, BackupError> {
         let update = cluster.poll(Index::ZERO);
-        let previous = previous.map(|it| it.writer);
-        Ok(Self::of(ArchiveWriter::start(folder, previous, CLUSTER, update, cluster.now_ms)?))
+        let previous = previous.map(|it| it.writer.hand_over(cluster.id));
+        Ok(Self::of(ArchiveWriter::start(folder, previous, cluster.id, update, cluster.now_ms)?))
     }
 
     fn of(writer: ArchiveWriter) -> Self {

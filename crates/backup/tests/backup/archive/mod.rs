@@ -5,3 +5,4 @@
 mod cluster;
 mod files;
 mod model;
+mod succession;

@@ -13,13 +13,17 @@ use crate::common::suggestions::{flag, path_flag, quote_bytes, same_shell_flags}
 pub(super) struct Commands {
     connection: String,
     source: String,
+    /// Whether the arguments select one key instead of a range.
+    pub(super) is_single_key: bool,
 }
 
 impl Commands {
     pub(super) fn new(client: &Client, args: &RevertArgs) -> Self {
         let connection = same_shell_flags(client, &args.common.connection);
         let overwrite = if args.overwrite { " --overwrite" } else { "" };
-        Self { connection, source: path_flag("from", args.from.as_deref()) + overwrite }
+        let source = path_flag("from", args.from.as_deref()) + overwrite;
+        let is_single_key = args.span.clone().bounds().is_ok_and(|(_, end)| end.is_empty());
+        Self { connection, source, is_single_key }
     }
 
     pub(super) fn remedy(&self, remedy: &Remedy) -> Option<String> {

@@ -3,19 +3,31 @@
 use anyhow::Result;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_client::Client;
-use kvraft_keyspace::deletions::{Deletion, find};
+use kvraft_keyspace::deletions::{Deletion, Deletions, find};
 
 use super::{RevertArgs, commands::Commands};
 use crate::{
     common::json::{Json, plain},
     keys::kv::in_quotes,
-    output::{WriteOut, json_line, print},
+    output::{WriteOut, json_line, print, to_stderr},
 };
 
+/// Lists the deletions in the cluster's history.
 pub(super) async fn list(client: &Client, args: &RevertArgs) -> Result<()> {
+    let found = find(client, &args.span.clone().bounds()?, args.namespace.as_deref()).await?;
+    show(&found, client, args)?;
+    if found.after_revision > 1 {
+        to_stderr(format_args!(
+            "For deletions up to revision {}, add --from with the location of a backup.\n",
+            found.after_revision
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn show(found: &Deletions, client: &Client, args: &RevertArgs) -> Result<()> {
     let bounds = args.span.clone().bounds()?;
     let namespace = args.namespace.as_deref();
-    let found = find(client, &bounds, namespace).await?;
     let commands = Commands::new(client, args);
     let undo = |deletion: &Deletion| {
         deletion.intact_revision.map(|to| match &deletion.selection {

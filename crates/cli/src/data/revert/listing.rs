@@ -178,7 +178,10 @@ impl<'a> Listing<'a> {
         };
         self.print_line(&format!("{title} from revision {cluster} to revision {source}:"))?;
         if self.counts.is_empty() {
-            return self.print_line("  no key matches at either revision; is --prefix missing?");
+            return self.print_line(match self.commands.is_single_key {
+                true => "  the key exists at neither revision; is --prefix missing?",
+                false => "  no key matches at either revision",
+            });
         }
         for (outcome, name, explanation) in OUTCOMES {
             if let Some(count) = self.counts.get(&outcome) {

@@ -54,6 +54,19 @@ impl Store {
         self.node.execute(&line.split(' ').collect::<Vec<_>>())
     }
 
+    /// Returns the commands of the list of deletions, which must be the same from a backup.
+    fn list(&self) -> Vec<String> {
+        let listed = suggestions(&self.revert(" --prefix"));
+        let file = self.node.data.with_file_name("list.db");
+        success(&self.node.execute(&["backup", text(&file), "--command-timeout", "4m"]));
+        let from = format!("--from={}", text(&file));
+        let line = ["revert", "/registry/", "--prefix", "-wjson", "--command-timeout=4m", &from];
+        let saved = suggestions(&self.node.execute(&line));
+        let saved: Vec<_> = saved.iter().map(|it| it.replace(&format!(" {from}"), "")).collect();
+        assert_eq!(saved, listed);
+        listed
+    }
+
     /// Returns the commands that the notes suggest.
     fn assert_blocked(&self, arguments: &str, reason: &str) -> Vec<String> {
         let output = self.revert(arguments);
@@ -90,7 +103,7 @@ async fn namespace_returns_after_its_objects_and_dependents_after_their_owners()
     store.delete(&order[1..]).await;
     let advised = store.assert_blocked(&format!("{} --to {late}", order[0]), "already begun");
 
-    let listed = suggestions(&store.revert(" --prefix"));
+    let listed = store.list();
     assert_eq!(listed[1..], advised);
     assert_eq!(counts(&paste(&advised[0])), "managed=1 restore=4");
     for pair in order.windows(2) {
@@ -201,7 +214,7 @@ async fn object_that_was_written_between_two_deletions_has_its_own_command() {
         store.create(path, json!({})).await;
         store.delete(&[path]).await;
     }
-    let listed = suggestions(&store.revert(" --prefix"));
+    let listed = store.list();
     let results: Vec<_> = listed.iter().map(|command| counts(&paste(command))).collect();
     assert_eq!(results, ["restore=1", "restore=1"]);
 }

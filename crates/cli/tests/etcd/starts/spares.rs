@@ -119,20 +119,3 @@ fn founded_restored_and_adopted_clusters_admit_only_their_token() {
         assert_color(site, 1, &launch.start(&site.folder.join("cwd"), "m1"), "old");
     }
 }
-
-#[test]
-fn guide_rehearses_a_restore() {
-    let guide = "docs/guides/backups.md";
-    let site = site_with_backup("spare-guide", 1);
-    fs::rename(site.folder.join("old.db"), site.folder.join("monday.db")).unwrap();
-    let client = ("127.0.0.1:12379", &*site.client(0));
-    let peer = ("127.0.0.1:12380", &*site.peer(0));
-    let settings = substitute(&code_blocks(guide, "toml")[0], &[client, peer]);
-    fs::write(site.folder.join("rehearsal.toml"), settings).unwrap();
-    let blocks = code_blocks(guide, "sh").into_iter().skip_while(|it| !it.contains("rehearsal"));
-    let [check, start, get, stop] = blocks.take(4).collect::<Vec<_>>().try_into().unwrap();
-    let wait = "until grep -q 'restored the [b]ackup' script.err; do sleep 0.1; done\n";
-    let get = substitute(&get, &[client]);
-    let output = run_script(&site.folder, &format!("{check}{start}{wait}{get}{stop}"));
-    assert!(output.contains("restores the backup") && output.contains("color\nold\n"), "{output}");
-}
