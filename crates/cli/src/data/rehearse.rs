@@ -120,7 +120,7 @@ fn restore(args: &RehearseArgs, data_dir: &Path, stop: &CancellationToken) -> Re
 /// Writes a certificate that serves the server and root. The CA's key is not kept.
 fn write_certificates(folder: &Path) -> Result<()> {
     let mut authority = CertificateParams::default();
-    authority.distinguished_name.push(DnType::CommonName, "kvraft rehearsal");
+    authority.distinguished_name.push(DnType::CommonName, "rehearsal CA");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
     let mut root = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;

@@ -19,6 +19,8 @@ const PRINTERS: &[(&str, &[&str])] = &[
     ("cli/src/common/diagnosis", CLIENTS),
     ("cli/src/daemons/cluster/page", CLIENTS),
     ("cli/src/daemons/tuning", &["server", "cluster"]),
+    // Holds the flags of the commands that repeat writes.
+    ("cli/src/data/compare", &[]),
     // Holds parts of several commands, which the tests of `revert` run.
     ("cli/src/data/revert/commands", &[]),
     ("client/", CLIENTS),
