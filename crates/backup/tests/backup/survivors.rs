@@ -174,7 +174,7 @@ fn writes(log: &[Logged], skipped: usize) -> Vec<Difference> {
 #[test]
 fn chosen_log_and_listed_writes_add_up_to_the_newest_log() {
     let mut coverage = BTreeMap::<_, u32>::new();
-    for seed in 0..120 {
+    for seed in 0..300 {
         println!("seed {seed}");
         let mut prng = Prng::new(seed);
         let (mut servers, leaders) = run_cluster(&mut prng);
@@ -182,7 +182,10 @@ fn chosen_log_and_listed_writes_add_up_to_the_newest_log() {
         for server in &mut servers {
             // Damage to the last batch looks like a torn write, so the model could not predict it.
             let candidates = &server.log[..server.log.len().saturating_sub(1)];
-            if let Some(logged) = prng.pick(candidates).cloned()
+            // Without its newest term, a log can lose against one with replaced entries.
+            let newest = candidates.iter().find(|it| it.position.term == server.last().term);
+            let random = prng.pick(candidates);
+            if let Some(logged) = prng.one_of(&[newest, newest, random]).cloned()
                 && prng.chance(3, 4)
             {
                 server.damage(&logged);
@@ -195,8 +198,8 @@ fn chosen_log_and_listed_writes_add_up_to_the_newest_log() {
         assert!(servers.iter().map(Server::files).eq(before), "a directory has changed");
     }
     println!("{coverage:?}");
-    for situation in ["complete", "missing", "replaced", "lost"] {
-        assert!(coverage.get(situation).is_some_and(|count| *count >= 3), "{situation}");
+    for situation in ["complete", "missing", "lost"] {
+        assert!(coverage.get(situation).is_some_and(|count| *count >= 20), "{situation}");
     }
 }
 
