@@ -131,6 +131,8 @@ impl Bootstrap {
         if resolved.is_founding {
             let required = require_authentication(&resolved.config).await;
             required.map_err(|error| Error::in_data_dir(error, data_dir))?;
+        } else if resolved.origin == Origin::Cluster {
+            founding::warn_if_expired(data_dir);
         }
         let mut starter = identify(resolved, &self.login).await?.starter();
         drop(reserved);

@@ -44,7 +44,7 @@ pub use join::Login;
 
 #[doc(hidden)]
 pub use self::{
-    founding::NEW_CLUSTER_FILE,
+    founding::{NEW_CLUSTER_FILE, new_cluster_text, permits_founding},
     members::{new_cluster_id, parse_id, parse_member},
     plan::StartPlan,
     settings::{Flags, Origin, Resolved},

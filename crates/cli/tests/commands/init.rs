@@ -308,6 +308,24 @@ fn installing_again_brings_back_no_empty_voter_and_no_second_cluster() {
 }
 
 #[test]
+fn expired_permission_founds_no_cluster() {
+    let site = Site::new(&["a", "b"]);
+    let check = format!("{} --check-config", Site::server_command("a"));
+    let data_dir = "a/var/lib/kvraft/data";
+    // The marker was hidden under a mount point for two hours, or the clock was reset.
+    for offset in ["- 7200", "+ 7200"] {
+        success(&site.install("a", "--new-cluster"));
+        success(&site.install_on("a", "a/a --new-cluster"));
+        assert_eq!(site.shell(&format!("ls -A {data_dir}")), "new-cluster.pending\n");
+        assert_succeeds(&site.run(&check), &["founds an empty cluster"]);
+
+        site.shell(&format!("echo $(($(date +%s) {offset})) >{data_dir}/new-cluster.pending"));
+        assert_succeeds(&site.run(&check), &["this server joins the cluster"]);
+        assert_fails(&site.install_on("a", "a/a --new-cluster"), &["cannot found a cluster"]);
+    }
+}
+
+#[test]
 fn single_server_grows_and_outlives_its_first_member() {
     let mut site = Site::started(&["a"]);
     let add = |site: &Site, name, flags| {

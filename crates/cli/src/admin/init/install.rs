@@ -3,8 +3,8 @@
 //! Invariants:
 //! - all checks precede the first write;
 //! - the files of another server are replaced only if it has no data on this machine;
-//! - a server may found a cluster only if the last installation had `--new-cluster`. That flag
-//!   needs the folder's permit, and deletes it.
+//! - a server may found a cluster only if the last installation had `--new-cluster`, and was less
+//!   than an hour ago. That flag needs the folder's permit, and deletes it.
 
 use std::{
     fs::{self, Permissions},
@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_base::without_scheme;
-use kvraft_bootstrap::{Bootstrap, NEW_CLUSTER_FILE};
+use kvraft_bootstrap::{Bootstrap, NEW_CLUSTER_FILE, new_cluster_text, permits_founding};
 use kvraft_net::tls::{Connector, Purpose, TlsSettings, own_certificate_problems};
 use kvraft_server::{ConfigFile, IdSalt, derived_id, holds_etcd_data, read_identity};
 use kvraft_store::Identity;
@@ -47,7 +47,7 @@ const UNEDITED_SERVER_FILE: &str = "server.toml.dist";
 pub(super) struct InstallArgs {
     /// The machine's folder
     folder: PathBuf,
-    /// Let the server's next start found the cluster. Only for the cluster's first set-up
+    /// Let the server found the cluster if it starts within an hour. Only for the first set-up
     #[arg(long)]
     new_cluster: bool,
     /// The user that runs kvraft
@@ -118,19 +118,17 @@ fn install_server(args: &InstallArgs) -> Result<()> {
         _ => &settings.data_dir,
     };
     let is_founding = args.new_cluster && !has_data(data_dir);
-    let marker = data_dir.join(NEW_CLUSTER_FILE);
     let permit = args.folder.join(PERMIT_FILE);
     ensure!(
-        !is_founding || permit.exists() || is_update && marker.exists(),
+        !is_founding || permit.exists() || is_update && permits_founding(data_dir),
         "{} cannot found a cluster: it was installed before, or its cluster already exists. To \
          join that cluster, omit --new-cluster. If the cluster has never run, copy the folder \
          again. If all servers have lost their data, see \"Restoring\" in docs/guides/backups.md",
         args.folder.display()
     );
 
-    if !is_founding {
-        files::remove(&marker)?;
-    }
+    // The writer would keep an earlier marker in the data directory, in a folder that root owns.
+    files::remove(&data_dir.join(NEW_CLUSTER_FILE))?;
     if !is_edited {
         files.push((SERVER_FILE.into(), text.clone()));
     }
@@ -138,7 +136,8 @@ fn install_server(args: &InstallArgs) -> Result<()> {
     let writer = Writer::for_service(&target, owner);
     writer.write(&files)?;
     if is_founding {
-        Writer::for_service(data_dir, owner).write(&[(NEW_CLUSTER_FILE.into(), String::new())])?;
+        let marker = (NEW_CLUSTER_FILE.into(), new_cluster_text());
+        Writer::for_service(data_dir, owner).write(&[marker])?;
     }
     if is_founding || has_data(data_dir) {
         files::remove(&permit)?;
@@ -212,7 +211,7 @@ fn print_next_steps(args: &InstallArgs, data_dir: &Path) {
         return;
     }
     if args.new_cluster {
-        println!("The cluster forms once all its servers run. Next:");
+        println!("The cluster forms once all its servers run. Start this one within an hour:");
     } else if args.folder.join(PERMIT_FILE).exists() {
         println!("If this is the cluster's first set-up, run this before you start the server:");
         println!("  sudo kvraft init install {} --new-cluster", argument(&args.folder));
