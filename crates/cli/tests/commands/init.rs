@@ -308,6 +308,25 @@ fn installing_again_brings_back_no_empty_voter_and_no_second_cluster() {
 }
 
 #[test]
+fn unreadable_data_is_not_reported_as_foreign() {
+    let site = Site::new(&["a"]);
+    site.shell("mkdir -p a/var/lib/kvraft/data; echo damaged >a/var/lib/kvraft/data/identity");
+    assert_fails(&site.install("a", "--new-cluster"), &["cannot identify the data"]);
+    site.shell("test ! -e a/etc");
+}
+
+#[test]
+fn server_beside_the_backup_is_reported_in_either_order() {
+    let site = Site::new(&["a"]);
+    for (machine, first, second) in [("one", "a", "admin"), ("two", "admin", "a")] {
+        success(&site.install_on(machine, &format!("prod/{first}")));
+        let output = site.install_on(machine, &format!("prod/{second}"));
+        assert_succeeds(&output, &[]);
+        assert!(combined(&output).contains("can read root's key"), "{}", combined(&output));
+    }
+}
+
+#[test]
 fn expired_permission_founds_no_cluster() {
     let site = Site::new(&["a", "b"]);
     let check = format!("{} --check-config", Site::server_command("a"));

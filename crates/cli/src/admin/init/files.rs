@@ -124,7 +124,7 @@ fn commit(file: NamedTempFile, path: &Path) -> Result<()> {
 }
 
 pub(super) fn parent_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {

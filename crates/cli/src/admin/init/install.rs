@@ -147,6 +147,7 @@ fn install_server(args: &InstallArgs) -> Result<()> {
     if is_edited {
         println!("Kept your edited {SERVER_FILE}. The folder's is now {UNEDITED_SERVER_FILE}.");
     }
+    warn_if_server_can_read_root_key(&target);
     print_next_steps(args, data_dir);
     Ok(())
 }
@@ -171,7 +172,8 @@ fn has_data(data_dir: &Path) -> bool {
 /// The server's own data may exist without its settings, after the system was reinstalled.
 fn check_no_foreign_data(settings: &ConfigFile, installed: Option<&ConfigFile>) -> Result<()> {
     for data_dir in installed.into_iter().chain([settings]).map(|it| &it.data_dir) {
-        let stored = read_identity(data_dir).ok().flatten();
+        let stored = read_identity(data_dir)
+            .with_context(|| format!("cannot identify the data in {}", data_dir.display()))?;
         let is_own = stored.is_some_and(|identity| is_described_by(settings, &identity));
         ensure!(
             is_own || !has_data(data_dir),
@@ -247,9 +249,7 @@ fn install_admin(args: &InstallArgs) -> Result<()> {
     }
     println!("Installed {} in {}.", args.folder.display(), target.join(ADMIN).display());
     writer.report_replaced();
-    if target.join("peer.key").exists() {
-        eprintln!("warning: this machine's server can read root's key; prefer a separate machine");
-    }
+    warn_if_server_can_read_root_key(&target);
     if installed_unit.as_ref().is_some_and(|installed| *installed != unit) {
         println!("Kept {}, which differs from the folder's unit.", unit_path.display());
     }
@@ -261,6 +261,16 @@ fn install_admin(args: &InstallArgs) -> Result<()> {
         println!("The endpoints have changed. Next:\n  sudo systemctl restart kvraft-backup");
     }
     Ok(())
+}
+
+/// The server and the backup run as the same user.
+fn warn_if_server_can_read_root_key(settings_folder: &Path) {
+    let has_server = settings_folder.join("peer.key").exists();
+    if has_server && settings_folder.join(ADMIN).join("root.key").exists() {
+        eprintln!(
+            "warning: this machine's server can read root's key; run the backup on another machine"
+        );
+    }
 }
 
 fn check_root_certificate(folder: &Path) -> Result<()> {
