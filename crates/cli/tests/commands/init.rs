@@ -327,6 +327,15 @@ fn server_beside_the_backup_is_reported_in_either_order() {
 }
 
 #[test]
+fn repeated_new_ca_reports_that_it_keeps_the_cas() {
+    let site = Site::new(&["a"]);
+    success(&site.run("init renew prod --new-ca"));
+    let before = site.private_files("prod/ca");
+    assert_succeeds(&site.run("init renew prod --new-ca"), &["creates no further CAs"]);
+    assert_eq!(site.private_files("prod/ca"), before);
+}
+
+#[test]
 fn expired_permission_founds_no_cluster() {
     let site = Site::new(&["a", "b"]);
     let check = format!("{} --check-config", Site::server_command("a"));

@@ -49,6 +49,11 @@ pub(super) async fn run(args: RenewArgs) -> Result<()> {
         cluster.plan.old_ca = None;
     } else if !is_replacing {
         check_ca_lifetime(&cluster)?;
+    } else if args.new_ca {
+        println!(
+            "A replacement of the CAs is in progress, so this command creates no further CAs. If \
+             the new keys have leaked too, finish this replacement, and begin another."
+        );
     }
     let mut files = cluster.machine_files()?;
     let applications = applications(&cluster.folder)?;
