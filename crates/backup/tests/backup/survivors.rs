@@ -239,6 +239,25 @@ fn check(servers: &[Server], leaders: &BTreeMap<Term, Vec<Logged>>) -> Vec<&'sta
     vec!["lost"]
 }
 
+/// Generated runs rarely reach this case.
+#[test]
+fn writes_that_a_later_leader_has_replaced_are_listed() {
+    let log = |terms: [u64; 3]| {
+        let logged = |(term, index)| {
+            let position = Position::new(Term(term), Index(index));
+            Logged { position, kind: Kind::Put, key: "k".into() }
+        };
+        Vec::from_iter(terms.into_iter().zip(1..).map(logged))
+    };
+    let leaders = BTreeMap::from([(Term(1), log([1, 1, 1])), (Term(2), log([1, 2, 2]))]);
+    let mut servers = [Server::new(7, 1), Server::new(7, 2)];
+    for (server, (term, log)) in servers.iter_mut().zip(&leaders) {
+        server.replicate(*term, log);
+    }
+    servers[1].damage(&leaders[&Term(2)][0]);
+    assert_eq!(check(&servers, &leaders), ["replaced", "missing"]);
+}
+
 #[test]
 fn directories_of_different_clusters_are_not_compared() {
     let survivors = [7, 8].map(|cluster| Survivor::read(&Server::new(cluster, 1).disk).unwrap());
