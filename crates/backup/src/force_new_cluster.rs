@@ -4,9 +4,9 @@
 //! operator who accepts the data loss converts one directory offline.
 //!
 //! Keys, revisions and sessions are preserved. One entry is appended to the log: a configuration
-//! with only this server, in a term above all that it has seen. When the server starts, it commits
-//! all earlier entries. The cluster id changes, so the handshake rejects servers of the old
-//! cluster.
+//! in which this server is the only voter, in a term above all that it has seen. When the server
+//! starts, it commits all earlier entries. The cluster id changes, so the handshake rejects servers
+//! of the old cluster. They can return without their data, through a [`Vacancy`].
 //!
 //! Recovery is manual, because software cannot distinguish dead servers from unreachable ones.
 //! etcd's recovery keeps the cluster id, so its old and new servers can mix.
@@ -19,10 +19,12 @@
 //! The other servers are not checked. The caller must ensure that they are gone.
 
 use kvraft_base::{
-    ClusterId, DecodeError, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo,
-    Members, MembersDraft, MembersError, Position, Term,
+    ClusterId, DecodeError, Disk, Entry, EntryKind, HardState, Index, MemberId, Members,
+    MembersError, Position, Term,
 };
 use kvraft_store::{Identity, Note, OpenError, Opened, Options};
+
+use crate::{Vacancy, members_with_vacancies};
 
 /// The facts about a data directory that matter for forcing a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +56,16 @@ impl Survey {
     pub fn is_alone(&self) -> bool {
         let alone = self.members.ids().iter().eq([&self.member]);
         alone && self.members.is_voter(self.member)
+    }
+
+    /// Whether this server is the only voter, and no other member has ever started.
+    #[must_use]
+    pub fn is_only_started_member(&self) -> bool {
+        let is_vacant = |id| {
+            !self.members.is_voter(id) && self.members.info(id).is_none_or(|it| it.name.is_empty())
+        };
+        self.members.is_voter(self.member)
+            && self.members.ids().into_iter().all(|id| id == self.member || is_vacant(id))
     }
 
     /// Whether the log still has every entry that was once durable, so that this server could take
@@ -129,11 +141,26 @@ pub fn force_new_cluster(
     options: &Options,
     cluster: ClusterId,
 ) -> Result<Survey, RecoverError> {
+    force_new_cluster_with(disk, options, cluster, &[])
+}
+
+/// As [`force_new_cluster`], with `vacancies` for the servers that may return.
+///
+/// # Errors
+/// [`RecoverError`].
+pub fn force_new_cluster_with(
+    disk: &dyn Disk,
+    options: &Options,
+    cluster: ClusterId,
+    vacancies: &[Vacancy],
+) -> Result<Survey, RecoverError> {
     discard_damaged_table(disk, options)?;
     let opened = open(disk, options)?;
     let found = survey_opened(&opened)?;
-    let (hard_state, entries) = single_member_log(&opened, &found)?;
-    let members = single_member_config(&found)?;
+    let info = found.members.info(found.member).cloned();
+    let members = members_with_vacancies(found.member, info, found.members.id_max(), vacancies)
+        .map_err(|error| RecoverError::Members { member: found.member, error })?;
+    let (hard_state, entries) = new_log(&opened, &found, &members)?;
     let directory = opened.identity.directory;
     let identity = Identity { cluster, member: found.member, members: members.clone(), directory };
     let last = entries.last().map_or(found.last, Entry::position);
@@ -205,35 +232,24 @@ pub(crate) fn survey_opened(opened: &Opened) -> Result<Survey, RecoverError> {
 }
 
 /// Returns the new hard state, and the log entries after the table's applied position with the
-/// single-member configuration appended.
-fn single_member_log(
+/// configuration `members` appended.
+fn new_log(
     opened: &Opened,
     found: &Survey,
+    members: &Members,
 ) -> Result<(HardState, Vec<Entry>), RecoverError> {
     let last = found.last;
     if found.term.0 >= NUMBER_MAX || last.index.0 >= NUMBER_MAX {
         return Err(RecoverError::NoRoom { term: found.term, last });
     }
     let term = found.term.next();
-    let payload = single_member_config(found)?.encode();
+    let payload = members.encode();
     let mut entries = opened.recovered.tail.clone();
     entries.push(Entry::new(term, last.index.next(), EntryKind::Config, payload));
     // Lower the commit index if committed entries were lost, because no peer is left to resend
     // them.
     let commit = found.commit.min(last.index);
     Ok((HardState { term, vote: Some(found.member), commit }, entries))
-}
-
-fn single_member_config(found: &Survey) -> Result<Members, RecoverError> {
-    let info = found.members.info(found.member).cloned();
-    let infos = info.map(|info: MemberInfo| (found.member, info)).into_iter().collect();
-    let draft = MembersDraft {
-        voters: [found.member].into(),
-        id_max: found.members.id_max().max(found.member),
-        infos,
-        ..MembersDraft::default()
-    };
-    draft.finish().map_err(|error| RecoverError::Members { member: found.member, error })
 }
 
 /// The limit on terms and indexes that Raft accepts.

@@ -33,6 +33,7 @@ mod salvage;
 mod start_revision;
 mod stopped;
 pub mod survivors;
+mod vacancies;
 mod verify;
 mod write;
 
@@ -40,7 +41,9 @@ pub use checksum::verify_checksum;
 pub use etcd::{
     Digest, MemberSummary, Missing, WalDamage, missing_in_wal, summarize_member, v2_keys,
 };
-pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
+pub use force_new_cluster::{
+    RecoverError, Survey, force_new_cluster, force_new_cluster_with, survey,
+};
 pub use quotas::QuotaLimits;
 pub use restore::{
     EtcdFile, NewCluster, Overrides, RestoreOptions, Restored, adopt, restore,
@@ -52,6 +55,7 @@ pub use start_revision::{
     scheduled_raises,
 };
 pub use stopped::{Exported, export, stored_version};
+pub use vacancies::{Vacancy, members_with_vacancies};
 pub use verify::{verify, verify_with_progress, verify_without_hash};
 pub use write::{BackupMembers, stream_backup, write_backup};
 

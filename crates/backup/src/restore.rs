@@ -261,10 +261,12 @@ pub struct RestoreOptions {
     pub mark_compacted: bool,
 }
 
-/// Replaces the revision and the cluster version at which a restored cluster starts.
+/// Replaces the id, the revision and the cluster version with which a restored cluster starts.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Overrides {
+    /// The cluster id, which otherwise derives from the data and the members.
+    pub cluster: Option<ClusterId>,
     /// The cluster's first revision, which must exceed that of the backup with any bump. All
     /// history is marked as compacted.
     pub start_revision: Option<Revision>,
@@ -371,7 +373,7 @@ pub fn restore_with_overrides(
     let version = overrides.cluster_version();
     let start = Start { options, overrides, position: POSITION, alarms: BTreeSet::new() };
     fill(disk, file, start, progress, |values, sums| {
-        let cluster = cluster_id(new, version, values, sums);
+        let cluster = overrides.cluster.unwrap_or_else(|| cluster_id(new, version, values, sums));
         let member = new.member;
         let members = new.members.clone();
         (Identity { cluster, member, members, directory: new.directory }, cluster.0)

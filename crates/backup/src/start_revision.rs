@@ -91,7 +91,7 @@ pub fn finish_raise(disk: &dyn Disk, options: &Options) -> Result<Option<Revisio
     if let Some(start) = due.max() {
         // An older release ignores the marker, and may have added members since.
         let found = survey(disk, options)?;
-        if found.is_alone() && found.is_whole() {
+        if found.is_only_started_member() && found.is_whole() {
             match raise_revision(disk, options, start) {
                 Ok(()) => raised = Some(start),
                 // The crash came after the raise.
@@ -131,7 +131,7 @@ pub fn check_start_revision(
 /// [`BackupError`].
 ///
 /// # Panics
-/// Unless the directory belongs to a cluster's only member, and its log is whole.
+/// Unless the directory belongs to a cluster's only started member, and its log is whole.
 pub fn raise_revision(
     disk: &dyn Disk,
     options: &Options,
@@ -140,7 +140,7 @@ pub fn raise_revision(
     discard_damaged_table(disk, options)?;
     let mut opened = kvraft_store::open(disk, &writable(options), None)?;
     let found = survey_opened(&opened)?;
-    assert!(found.is_alone() && found.is_whole(), "no other member has this state");
+    assert!(found.is_only_started_member() && found.is_whole(), "no other member has this state");
     let kv = final_state(&opened)?;
     check_above(&kv, start)?;
     if let Some(pending) = kv.pending_checkpoint(usize::MAX) {

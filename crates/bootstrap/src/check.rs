@@ -61,20 +61,25 @@ impl Resolved {
 
     /// Returns the plan, unless that is to refuse the start.
     pub(crate) fn checked_plan(&self) -> Result<&'static StartPlan, Error> {
-        let options = &self.config.options;
-        for (key, is_set) in [
-            ("restore-at", !options.restore_at.is_empty()),
-            ("restore-revision", options.restore_revision.is_some()),
-        ] {
-            if is_set && !options.restore_from.is_set() {
-                let error = anyhow!("{key} needs restore-from: set that too, or remove {key}");
-                return Err(Error::Settings(error));
-            }
-        }
         self.check_data_dir()?;
         let plan = self.plan();
+        // The key may be left from a finished restore, so it stops only a server that would start
+        // an empty cluster. With `auto-rejoin`, the peers' responses decide that.
+        let is_founding = plan.directory == Directory::Empty
+            && self.origin != Origin::Cluster
+            && !self.config.auto_rejoin;
+        if is_founding && let Some(key) = self.unused_restore_point() {
+            let error = anyhow!("{key} needs restore-from: set that too, or remove {key}");
+            return Err(Error::Settings(error));
+        }
         self.check_refusal(plan)?;
         Ok(plan)
+    }
+
+    /// The key that selects a state to restore, if there is no backup to select it from.
+    pub(crate) fn unused_restore_point(&self) -> Option<&'static str> {
+        let options = &self.config.options;
+        if options.restore_from.is_set() { None } else { options.restore_point_key() }
     }
 
     pub(crate) fn check_refusal(&self, plan: &StartPlan) -> Result<(), Error> {

@@ -127,6 +127,9 @@ impl Bootstrap {
         if self.options.restore_from.is_set() && !self.has_tried_restore {
             report_unused_restore(plan, &self.options)?;
         }
+        if let Some(key) = resolved.unused_restore_point() {
+            tracing::warn!("{key} is ignored, because restore-from is not set; remove it");
+        }
         let data_dir = &self.file.data_dir;
         if resolved.is_founding {
             let required = require_authentication(&resolved.config).await;
@@ -188,8 +191,9 @@ fn report_unused_restore(plan: &StartPlan, options: &ServerOptions) -> Result<()
     if plan.directory != Directory::Empty {
         tracing::warn!(
             "restore-from is ignored, because the data directory has data, which this server \
-             keeps. After a finished restore, remove the setting. To replace that data with \
-             the backup, follow \"Restoring\" in docs/guides/backups.md"
+             keeps. After a finished restore, remove the setting, or the backup is restored again \
+             if all members start without their volumes. To replace that data with the backup, \
+             follow \"Restoring\" in docs/guides/backups.md"
         );
     } else if options.force_new_cluster {
         tracing::warn!("restore-from is ignored, because force-new-cluster is set");

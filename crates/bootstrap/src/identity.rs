@@ -25,10 +25,11 @@ pub(super) fn checks_cluster_at_restart(file: &ConfigFile, flags: &Flags) -> boo
 /// assigns them.
 pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&Identity>) {
     let is_joining = !file.join.is_empty();
-    if let Some(identity) = identity
-        && file.auto_rejoin
-    {
-        follow_replacement(file, flags, identity);
+    if let Some(identity) = identity {
+        follow_recovery(file, identity);
+        if file.auto_rejoin {
+            follow_replacement(file, flags, identity);
+        }
     }
     match identity {
         Some(identity) if !flags.uses_defaults => {
@@ -62,6 +63,23 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
     }
 }
 
+/// Whether the directory's cluster began with this server as its only voter, as it does after a
+/// recovery or a restore. The server's id may then be one that an earlier cluster has assigned.
+fn is_first_voter(identity: &Identity) -> bool {
+    identity.members.voters() == [identity.member]
+}
+
+/// Takes the id of a recovered or restored cluster, whose salt is not that of the member's id. The
+/// token and the name must still match, so that another server's data directory is rejected.
+fn follow_recovery(file: &mut ConfigFile, identity: &Identity) {
+    let stored = identity.members.info(identity.member).map_or("", |info| &info.name);
+    let has_name = stored.is_empty() || file.name.as_ref().is_none_or(|name| name == stored);
+    let has_token = IdSalt::of_cluster(file, identity.cluster).is_some();
+    if is_first_voter(identity) && has_name && has_token {
+        file.cluster.get_or_insert(identity.cluster.0);
+    }
+}
+
 /// Overrides the configured member id with the stored one if `auto-rejoin` has replaced this
 /// server's member. The stored member must have this server's peer address, and a configured
 /// cluster id or token still applies, so that another server's data directory is rejected.
@@ -73,7 +91,8 @@ fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity)
     let has_stored = |list: &String| list.split(',').any(is_stored);
     let has_own_address =
         has_stored(&file.members[at].peer) || flags.advertise_peer.as_ref().is_some_and(has_stored);
-    if identity.founding_members().is_none() && has_own_address {
+    let may_be_replacement = identity.founding_members().is_none() || is_first_voter(identity);
+    if may_be_replacement && has_own_address {
         let own = MemberEntry { id: Some(id), ..file.members.remove(at) };
         file.members.retain(|member| member.id != Some(id));
         file.members.push(own);

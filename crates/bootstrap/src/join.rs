@@ -6,6 +6,7 @@
 //! Invariant: every attempt has a timeout, and reports what it is waiting for.
 
 mod cluster;
+mod login;
 mod selection;
 
 use std::time::{Duration, Instant};
@@ -13,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use kvraft_base::{Address, ClusterId, DiskError, MemberId, MemberInfo};
 use kvraft_client::{
-    Error, NewMember, TlsSettings,
-    diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
+    Client, Error, NewMember,
+    diagnosis::{connection_hint, without_scheme},
     proto::etcdserverpb::{Member, ResponseHeader},
 };
 use kvraft_replica::startup::{
@@ -24,6 +25,7 @@ use kvraft_server::{Joined, PendingJoin, ServerConfig, Starter, join_coordinator
 use tokio::net::TcpStream;
 
 use self::cluster::Cluster;
+pub use self::login::Login;
 use crate::Resolved;
 
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
@@ -50,15 +52,6 @@ enum Place {
     /// This server was a member before and has lost its data, so `auto-rejoin` must replace that
     /// member. Holds the cluster's peer addresses.
     Lost(Vec<String>),
-}
-
-/// TLS settings and credentials for the cluster's client API.
-#[derive(Clone, Default)]
-pub struct Login {
-    /// The TLS settings. If `None`, they are derived from those of this server's client port.
-    pub tls: Option<TlsSettings>,
-    /// The name and password of a user who may add members, if authentication is enabled.
-    pub user: Option<(String, String)>,
 }
 
 /// Waits until all servers have registered with the coordinator, and returns `config` with the
@@ -101,11 +94,9 @@ fn cluster_of(resolved: &Resolved, login: &Login) -> Result<Cluster, crate::Erro
             config.listen_peer
         )));
     }
-    let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
-    let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));
     Ok(Cluster {
         endpoints: file.join.clone(),
-        login: Login { tls: login.tls.clone().or(own_tls), user: login.user.clone() },
+        login: login.completed(&config.client_tls, &config.peer_tls),
         peers: file.join_peers.clone(),
         peer_tls: config.peer_tls.clone(),
         own_peer,
@@ -131,7 +122,7 @@ pub(super) async fn join(resolved: &Resolved, login: &Login) -> Result<ServerCon
         cluster: if flags.has_cluster { file.cluster } else { None },
         may_rejoin: config.auto_rejoin,
     };
-    let membership = match obtain_membership(&mut cluster, &own, &starter).await? {
+    let membership = match obtain_membership(&mut cluster, &own, &mut starter).await? {
         Place::Member(membership) => membership,
         Place::Lost(peers) => {
             starter.add_peers(peers);
@@ -161,16 +152,6 @@ fn record(resolved: &Resolved) -> Result<(), DiskError> {
         record.path().display()
     );
     Ok(())
-}
-
-/// Returns TLS settings for connecting to other servers' client ports. They are based on `own`, the
-/// settings of this server's client port, since all servers normally share a CA. `own` has no CA if
-/// clients need no certificates. In that case, the peer CA is trusted, provided that it signed this
-/// server's certificate.
-fn as_client(own: &TlsSettings, peer: &TlsSettings) -> TlsSettings {
-    let of_peers = peer.trusted_ca_file.clone().filter(|ca| own.is_signed_by(ca));
-    let trusted_ca_file = own.trusted_ca_file.clone().or(of_peers);
-    TlsSettings { skip_verify: own.self_signed, trusted_ca_file, ..own.clone() }
 }
 
 struct Joiner {
@@ -211,21 +192,27 @@ impl Joiner {
 async fn obtain_membership(
     cluster: &mut Cluster,
     own: &Joiner,
-    starter: &Starter,
+    starter: &mut Starter,
 ) -> Result<Place, crate::Error> {
     let start = Instant::now();
     let addresses = cluster.addresses();
     let context = || format!("joining the cluster at {addresses} as {}", own.peer);
     loop {
+        let calls = starter.listen_for_calls();
         let error = match attempt(cluster, own, starter).await {
-            Ok(place) => return Ok(place),
+            Ok(place) => {
+                calls.close().await;
+                return Ok(place);
+            }
             Err(Failure::Permanent(error)) => {
+                calls.close().await;
                 return Err(crate::Error::JoinRejected(error.context(context())));
             }
             Err(Failure::Transient(error)) => error,
         };
         let Some(left) = JOIN_TIME_MAX.checked_sub(start.elapsed()) else {
             let error = error.context(format!("timed out after {} s", JOIN_TIME_MAX.as_secs()));
+            calls.close().await;
             return Err(crate::Error::JoinTimedOut(error.context(context())));
         };
         let error = format!("{error:#}");
@@ -234,6 +221,7 @@ async fn obtain_membership(
         tracing::warn!(%error, hint, seconds_left, "cannot join the cluster yet; retrying");
         cluster.failure_count += 1;
         tokio::time::sleep(RETRY_INTERVAL).await;
+        cluster.add_peers(starter.follow_calls(calls).await);
     }
 }
 
@@ -267,10 +255,18 @@ async fn attempt(cluster: &Cluster, own: &Joiner, starter: &Starter) -> Result<P
         Outcome::Refuse(reason) => return Err(Failure::Permanent(reason.into())),
         other => unreachable!("a joining server with a member list cannot decide on {other:?}"),
     };
-    let client = match client {
-        Some(client) => client,
-        None => cluster.client_of(&list).await?,
+    let added = async {
+        let client = match client {
+            Some(client) => client,
+            None => cluster.client_of(&list).await?,
+        };
+        add_member(&client, own, voter).await
     };
+    added.await.map_err(|failure| cluster.explain(failure))
+}
+
+/// Adds this server through the client API, after removing the unstarted `voter` at its address.
+async fn add_member(client: &Client, own: &Joiner, voter: Option<u64>) -> Result<Place, Failure> {
     if let Some(member) = voter {
         tracing::info!(voter = format_args!("{member:x}"), "replacing an unstarted voter");
         // If the response is lost, the next attempt sees the outcome in the member list.
@@ -324,11 +320,6 @@ fn membership(
 
 /// Classifies an error as transient or permanent.
 fn classify(error: Error) -> Failure {
-    if matches!(&error, Error::Refused { message, .. } if message == USER_NAME_EMPTY) {
-        let hint = "authentication is enabled: log in with --user, or KVRAFT_USER and \
-                    KVRAFT_PASSWORD, to add this server (with etcd's flags: use the variables)";
-        return Failure::Permanent(anyhow::Error::new(error).context(hint));
-    }
     let is_transient = match &error {
         Error::Refused { code, message } => {
             // These rejections are transient: another membership change is in progress, or this
@@ -347,37 +338,11 @@ const TRANSIENT_REJECTIONS: [&str; 3] =
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, net::TcpListener, path::PathBuf};
+    use std::net::TcpListener;
 
     use kvraft_replica::startup::Refusal;
-    use rcgen::{CertificateParams, CertifiedIssuer, DnType, KeyPair};
 
     use super::*;
-
-    #[test]
-    fn peer_ca_is_trusted_if_it_signed_the_client_port_certificate() {
-        let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, pem: String| -> Option<PathBuf> {
-            let path = directory.path().join(name);
-            fs::write(&path, pem).unwrap();
-            Some(path)
-        };
-        let ca = |name: &str| {
-            let mut params = CertificateParams::default();
-            params.distinguished_name.push(DnType::CommonName, name);
-            CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-        };
-        let ours = ca("ours");
-        let other = ca("other");
-        let server = CertificateParams::new(["a".to_owned()]).unwrap();
-        let server = server.signed_by(&KeyPair::generate().unwrap(), &ours).unwrap();
-        let own = TlsSettings { cert_file: write("a", server.pem()), ..TlsSettings::default() };
-        for (name, ca, is_used) in [("ours", ours, true), ("other", other, false)] {
-            let trusted_ca_file = write(name, ca.pem());
-            let peer = TlsSettings { trusted_ca_file, ..TlsSettings::default() };
-            assert_eq!(as_client(&own, &peer).trusted_ca_file.is_some(), is_used, "{name}");
-        }
-    }
 
     fn own(name: &str, peer: &str) -> Joiner {
         Joiner {

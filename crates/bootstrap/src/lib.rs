@@ -37,6 +37,7 @@ mod join;
 mod members;
 mod plan;
 mod settings;
+mod successor;
 
 pub use driver::{Bootstrap, Running};
 pub use error::Error;
@@ -48,4 +49,5 @@ pub use self::{
     members::{new_cluster_id, parse_id, parse_member},
     plan::StartPlan,
     settings::{Flags, Origin, Resolved},
+    successor::Successor,
 };

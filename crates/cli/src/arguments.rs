@@ -68,7 +68,7 @@ pub(crate) enum Command {
     Backup(data::backup::BackupArgs),
     Rehearse(data::rehearse::RehearseArgs),
     Export(data::export::ExportArgs),
-    Restore(data::restore::RestoreArgs),
+    Restore(data::restore::RestoreCommand),
     Import(data::restore::ImportArgs),
     Revert(data::revert::RevertArgs),
     Follow(data::follow::FollowArgs),

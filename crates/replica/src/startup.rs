@@ -38,7 +38,7 @@ pub use self::{
     adoption::{AbsentMember, Adoption, Conversion},
     etcd_data::{EtcdData, EtcdState},
     forced::StoredMembers,
-    founding::{DerivedIds, ExpectedCluster, SALT_MASK},
+    founding::{DerivedIds, ExpectedCluster, SALT_MASK, successor_id},
     join::{Joining, Readded},
     outcome::{Founding, Missing, Outcome, Refusal},
     proof::{DeleteProof, SetAsideProof, Target},
@@ -89,6 +89,8 @@ pub struct Settings {
     pub member_directory: bool,
     /// Whether `restore-from` is set. A [`Restore`] then precedes these decisions.
     pub has_restore: bool,
+    /// Whether `restore-at` or `restore-revision` is set.
+    pub has_restore_point: bool,
 }
 
 impl Settings {
@@ -370,6 +372,9 @@ impl Startup {
                 Outcome::Wait(Missing::EtcdData)
             }
             Outcome::Start if is_founding && is_restoring => Outcome::Refuse(Refusal::Restoring),
+            Outcome::Start if is_empty && !self.has_found_cluster && settings.has_restore_point => {
+                Outcome::Refuse(Refusal::RestorePoint)
+            }
             Outcome::Start if is_empty && is_late => Outcome::Found(Founding::Late),
             Outcome::Start if is_empty => Outcome::Found(Founding::New),
             outcome => outcome,

@@ -53,7 +53,9 @@ pub use self::{
         preflight::{check_files, check_identity, check_machine},
         root_password::require_authentication,
         server::{check_layout, is_data_directory, read_identity},
-        startup::{AdmissionError, FOUNDING_WARNING, Restart, Starter, choose_start_revision},
+        startup::{
+            AdmissionError, Calls, FOUNDING_WARNING, Restart, Starter, choose_start_revision,
+        },
     },
     disk::{
         FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file, layout::holds_etcd_data,

@@ -42,6 +42,32 @@ impl Cluster {
         if self.peers.is_empty() { self.endpoints.join(",") } else { self.peers.join(",") }
     }
 
+    /// Adds the peer addresses of servers that the settings do not name.
+    pub(super) fn add_peers(&mut self, mut addresses: Vec<String>) {
+        addresses.retain(|address| !self.peers.contains(address));
+        self.peers.extend(addresses);
+    }
+
+    /// Adds the cause and the fix to the failure of a request whose login was rejected.
+    pub(super) fn explain(&self, failure: Failure) -> Failure {
+        let explain = |error: anyhow::Error| {
+            let Some(cause) = self.login.describe_rejection(&format!("{error:#}")) else {
+                return error;
+            };
+            anyhow!(
+                "{cause} ({error:#}). On a machine that has root's credentials, run `kvraft member \
+                 add NAME --peer {}`, and start this server with `join-peers`. Or log in with \
+                 --user root, or with root's certificate in --cert and --key (with etcd's flags: \
+                 use KVRAFT_USER and KVRAFT_PASSWORD)",
+                self.own_peer
+            )
+        };
+        match failure {
+            Failure::Transient(error) => Failure::Transient(explain(error)),
+            Failure::Permanent(error) => Failure::Permanent(explain(error)),
+        }
+    }
+
     /// Checks the addresses and the login's certificates.
     pub(super) fn check(&self) -> Result<()> {
         if let Some(peer) = self.peers.iter().find(|peer| !peer.contains(':')) {
@@ -56,7 +82,7 @@ impl Cluster {
             return Ok((list, None));
         }
         let client = self.connect(Client::builder().endpoints(&self.endpoints))?;
-        let list = client.member_list().await.map_err(classify)?;
+        let list = client.member_list().await.map_err(|error| self.explain(classify(error)))?;
         let peers = list.members.iter().flat_map(|member| &member.peer_ur_ls);
         let peers: Vec<_> = peers.map(|url| without_scheme(url).to_owned()).collect();
         // Query the peer addresses only to detect an etcd cluster: etcd would add this server as a
@@ -72,7 +98,7 @@ impl Cluster {
     async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Failure> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
         let mut responses = Vec::new();
-        let mut last_error = None;
+        let mut errors = Vec::new();
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
                 Ok(answer) => responses.push(answer),
@@ -83,20 +109,26 @@ impl Cluster {
                          all its members, and start kvraft on their data directories"
                     )));
                 }
-                Err(why) => last_error = Some(anyhow!("{peer}: {why}")),
+                Err(_) if peers.len() > 1 && self.own_peer.split(',').any(|own| own == peer) => {}
+                // Report every peer, because one that is down must not hide another's rejection.
+                Err(why) => errors.push(format!("{peer}: {why}")),
             }
         }
-        match last_error {
-            Some(error) if responses.is_empty() => Err(Failure::Transient(error)),
-            _ if responses.iter().all(Option::is_none) => Ok(None),
-            _ => match select(responses.into_iter().flatten().collect(), peers, &self.own_peer) {
-                Some(list) => Ok(Some(list)),
-                None => Err(Failure::Transient(anyhow!(
-                    "the peers that responded may belong to another cluster, because their \
-                     member list contains neither this server nor most of the configured \
-                     peers: check the list of members"
-                ))),
-            },
+        if responses.is_empty() && !errors.is_empty() {
+            return Err(Failure::Transient(anyhow!(errors.join("; "))));
+        }
+        if responses.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        match select(responses.into_iter().flatten().collect(), peers, &self.own_peer) {
+            Some(list) => Ok(Some(list)),
+            None => Err(Failure::Transient(anyhow!(
+                "the peers that responded may belong to another cluster, because their member \
+                 list contains neither this server nor most of the configured peers. If it is the \
+                 right cluster, run `kvraft member add NAME --peer {}` there; otherwise check the \
+                 list of members",
+                self.own_peer
+            ))),
         }
     }
 

@@ -18,13 +18,14 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
 use kvraft_backup::{
-    Raise, Survey, check_start_revision, finish_raise, force_new_cluster, last_revision,
-    schedule_raise, survey,
+    Raise, Survey, Vacancy, check_start_revision, finish_raise, force_new_cluster_with,
+    last_revision, schedule_raise, survey,
 };
-use kvraft_base::{ClusterId, MemberId, Revision};
-use kvraft_bootstrap::{data_dir::refuse_other_folder, new_cluster_id, parse_id};
+use kvraft_base::{ClusterId, MemberId, Members, Revision};
+use kvraft_bootstrap::{data_dir::refuse_other_folder, parse_id};
 use kvraft_client::Client;
-use kvraft_server::{RealDisk, choose_start_revision, probe_peer};
+use kvraft_replica::startup::successor_id;
+use kvraft_server::{RealDisk, choose_start_revision, probe_peer, random_u64};
 use kvraft_store::Options;
 
 use super::restore::parse_start;
@@ -42,8 +43,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Continue with one surviving server after a permanent loss of quorum
 ///
 /// Operates on the data directory of a stopped server. Keys and sessions are kept. The
-/// server becomes the only member, under a new cluster id, so that servers of the old cluster are
-/// rejected. Afterwards, add servers with `kvraft server --join`.
+/// server becomes the only voter, under a new cluster id, so that servers of the old cluster are
+/// rejected. It then starts with its usual settings. The other servers return with empty data
+/// directories, if their settings have `auto-rejoin` or `join`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Consequences:
   - writes that only the other servers had are lost, even if they were acknowledged
@@ -69,7 +71,7 @@ pub(crate) struct RecoverArgs {
     /// addition to those in the data directory
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     endpoints: Vec<String>,
-    /// The new cluster's id [default: random]
+    /// The new cluster's id [default: the old id with random upper bits]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     cluster_id: Option<u64>,
     /// Continue at this revision, which must exceed all that clients have seen. `now` fails if the
@@ -105,7 +107,7 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
         print(format!("{} is already a single-member cluster.\n", directory.display()).as_bytes())?;
         if !args.keep_revisions {
             print(format!("If you continue:\n{HISTORY_LOSS}").as_bytes())?;
-            confirm(&args)?;
+            confirm(args.yes)?;
         }
         found.cluster
     } else {
@@ -113,16 +115,21 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     };
     let start = start_revision(&args, &disk).with_context(named)?;
     schedule_raise(&disk, start.map(|start| Raise { cluster, start }))?;
+    let vacancies = Vacancy::for_others(&found.members, found.member);
     let done = match is_converted {
         true => found,
-        false => force_new_cluster(&disk, &options, cluster).with_context(named)?,
+        false => {
+            force_new_cluster_with(&disk, &options, cluster, &vacancies).with_context(named)?
+        }
     };
     let raised = finish_raise(&disk, &options)
         .with_context(|| format!("{}: the revision was not raised; run this again", named()))?;
     if !is_converted {
         let directory = directory.display();
         let last = done.last;
-        let text = format!("{directory} is now a single-member cluster; its log ends at {last}.\n");
+        let text = format!(
+            "{directory} is now the only voter of a new cluster; its log ends at {last}.\n"
+        );
         print(text.as_bytes())?;
     }
     if let Some(start) = raised {
@@ -134,13 +141,14 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
 
 /// Checks that no quorum responds, and has the recovery confirmed. Returns the new cluster's id.
 async fn confirm_new_cluster(args: &RecoverArgs, found: &Survey) -> Result<ClusterId> {
-    let cluster = ClusterId(args.cluster_id.unwrap_or_else(new_cluster_id));
+    let cluster =
+        args.cluster_id.map_or_else(|| successor_id(found.cluster, random_u64()), ClusterId);
     ensure!(cluster != found.cluster, "--cluster-id {cluster:#x} is the old id: choose another");
     let reachable = probe_members(found, &args.endpoints, &args.tls).await?;
     reject_if_quorum(found, &reachable)?;
     print(plan(&args.data_dir, found, &reachable).as_bytes())?;
     print(if args.keep_revisions { REVISION_REUSE } else { HISTORY_LOSS }.as_bytes())?;
-    confirm(args)?;
+    confirm(args.yes)?;
     Ok(cluster)
 }
 
@@ -226,7 +234,9 @@ fn reject_if_quorum(found: &Survey, reachable: &Reachable) -> Result<()> {
     let Reachable { all, empty, unknown } = reachable;
     let reachable: BTreeSet<_> = all.difference(empty).copied().collect();
     let can_vote = |id| reachable.contains(&id) || (id == found.member && found.is_whole());
-    if !found.members.is_quorum(can_vote) {
+    // A recovery is repeated if no server has returned since the last one.
+    let is_repeated = found.is_only_started_member() && reachable.is_empty();
+    if is_repeated || !found.members.is_quorum(can_vote) {
         return Ok(());
     }
     let others = names(found, reachable.iter().copied());
@@ -268,7 +278,7 @@ fn plan(directory: &Path, found: &Survey, reachable: &Reachable) -> String {
     );
     text.push_str(&others(found, reachable));
     text.push_str(
-        "\nRecovery makes this server the only member of a cluster with a new id:\n\
+        "\nRecovery makes this server the only voter of a cluster with a new id:\n\
          - writes that only the other servers had are lost, even if they were acknowledged;\n\
          - this server's uncommitted entries may become committed;\n\
          - the other servers' data directories must never be started with this one again.\n",
@@ -316,8 +326,8 @@ fn names(found: &Survey, ids: impl Iterator<Item = MemberId>) -> String {
 }
 
 /// Asks for confirmation at the terminal, unless `--yes` has given it.
-fn confirm(args: &RecoverArgs) -> Result<()> {
-    if args.yes {
+pub(super) fn confirm(is_confirmed: bool) -> Result<()> {
+    if is_confirmed {
         return Ok(());
     }
     let stdin = std::io::stdin();
@@ -334,14 +344,30 @@ fn confirm(args: &RecoverArgs) -> Result<()> {
 fn next_steps(found: &Survey) -> String {
     let cluster = found.cluster.0;
     let member = found.member.0;
-    // An id from etcd can exceed TOML's integers.
-    let quote = if i64::try_from(cluster).is_ok() { "" } else { "\"" };
     format!(
-        "It is member {member:x} of cluster {cluster:x}.\n\nStart it as before, but with \
-         --cluster-id {cluster:#x}, or cluster = {quote}{cluster:#x}{quote} in a configuration \
-         file. With etcd's flags, change nothing.\nAdd servers with empty data directories with \
-         `kvraft server --join ENDPOINTS` (with etcd's flags: --initial-cluster-state=existing, and \
-         only the current members and the new server in --initial-cluster).\n\
-         A continuous backup has stopped, and needs a new directory.\n"
+        "It is member {member:x} of cluster {cluster:x}.\n\nStart it with its usual settings. Only \
+         if they state a cluster id, or if you have chosen this one, use --cluster-id {cluster:#x} \
+         or change the setting `cluster`.\n{}",
+        describe_return(&found.members)
     )
+}
+
+/// Explains how the other servers return to a cluster with these `members`.
+pub(super) fn describe_return(members: &Members) -> String {
+    if members.learners().is_empty() {
+        return String::new();
+    }
+    let mut text = "The new cluster awaits these servers:\n".to_owned();
+    for learner in members.learners() {
+        let addresses = members.info(learner.id).map(|info| info.peer_addresses.join(","));
+        text.push_str(&format!("  {:x} at {}\n", learner.id, addresses.unwrap_or_default()));
+    }
+    text.push_str(
+        "Move the data directory of each away, and start it with its usual settings. If they have \
+         neither `auto-rejoin` nor `join`, use `kvraft server --join ENDPOINTS` (with etcd's \
+         flags: --initial-cluster-state=existing).\n\
+         If a server will not return, run `kvraft member remove ID`. If one is not listed, run \
+         `kvraft member add NAME --peer HOST:PORT` before you start it.\n",
+    );
+    text
 }

@@ -1,5 +1,6 @@
 //! `kvraft restore` and `kvraft import`: create a new cluster from a backup or from etcd's data.
 
+mod in_place;
 mod members;
 
 use std::{
@@ -9,7 +10,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use clap::{ArgAction, builder::BoolishValueParser};
-use kvraft_backup::{NewCluster, RestoreOptions};
+use kvraft_backup::{NewCluster, RestoreOptions, Restored};
 use kvraft_base::{Revision, id_text, shell::quote};
 use kvraft_migrate::restore::{self, Options, Overrides, RestorePoint, RestoreReport, parse_time};
 use kvraft_replica::startup::{START_REVISION_MAX, start_revision_at};
@@ -30,19 +31,40 @@ const HISTORY_LOSS: &str = "This restore raises the revision and drops the histo
 /// Keys, leases and users are kept. The revision is raised and the history is dropped, so that
 /// clients that have seen later writes start over; --keep-revisions prevents that.
 ///
-/// For several servers, run it on each with the same file and members, and with that server's
-/// --name. Pass `--start-revision now` on the first, and the revision that it prints on the others.
+/// To restore a cluster, stop all its servers, and run this on one of them with --config. The
+/// others return with their usual settings and empty data directories.
+///
+/// Without --config, it works as `etcdutl snapshot restore` does: run it on each server with the
+/// same file and members, and with that server's --name. Pass `--start-revision now` on the first,
+/// and the revision that it prints on the others.
 #[derive(clap::Args, Debug)]
 #[command(
     args_override_self = true,
     after_help = "Examples:
+  kvraft restore ./backups --config /etc/kvraft/server.toml
   kvraft restore monday.db --data-dir ./new
   kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new
   kvraft restore s3://backups/prod --data-dir ./new
   kvraft restore monday.db --data-dir ./a --name a --start-revision now \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380"
 )]
-pub(crate) struct RestoreArgs {
+pub(crate) struct RestoreCommand {
+    #[command(flatten)]
+    restore: RestoreArgs,
+    /// Restore into the data directory of the server that has this configuration file. Its old data
+    /// moves aside
+    #[arg(long, value_name = "FILE")]
+    #[arg(conflicts_with_all = ["data_dir", "MemberArgs"])]
+    config: Option<PathBuf>,
+    /// With --config: do not ask for confirmation
+    #[arg(long, requires = "config")]
+    yes: bool,
+}
+
+// The arguments that `restore` and `import` share.
+#[derive(clap::Args, Debug)]
+#[command(args_override_self = true)]
+struct RestoreArgs {
     /// A backup, as a path or s3://BUCKET/NAME, or an etcd data directory
     source: PathBuf,
     /// For a continuous backup: restore the last revision before this time, such as
@@ -161,8 +183,12 @@ fn parse_hold(text: &str) -> Result<u32, &'static str> {
     }
 }
 
-pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
-    create_cluster(args, !args.has_revision_flag())
+pub(crate) fn run(command: &RestoreCommand) -> Result<()> {
+    let args = &command.restore;
+    match &command.config {
+        Some(config) => in_place::run(args, config, command.yes),
+        None => create_cluster(args, !args.has_revision_flag()),
+    }
 }
 
 pub(crate) fn import(args: &ImportArgs) -> Result<()> {
@@ -185,6 +211,15 @@ fn create_cluster(args: &RestoreArgs, raises_revision: bool) -> Result<()> {
          all keys, so that watchers start over. If no client has seen writes that the backup \
          lacks, add --keep-revisions on all machines instead"
     );
+    let (options, overrides) = settings(args, raises_revision);
+    let outcome =
+        restore::run(&args.source, &data_dir, &cluster, &options, overrides, &Terminal::default())?;
+    print_report(args, &data_dir, &cluster, &outcome);
+    Ok(())
+}
+
+/// Translates the flags, and announces a loss of the history.
+fn settings(args: &RestoreArgs, raises_revision: bool) -> (Options, Overrides) {
     let bump_revision = args.bump_revision.unwrap_or(0);
     if raises_revision {
         eprintln!("{HISTORY_LOSS} With --keep-revisions, the new cluster keeps both.");
@@ -205,16 +240,11 @@ fn create_cluster(args: &RestoreArgs, raises_revision: bool) -> Result<()> {
     let mut overrides = Overrides::default();
     overrides.start_revision = args.start_revision;
     overrides.version_hold = args.hold_cluster_version.filter(|version| *version > 0);
-    let outcome =
-        restore::run(&args.source, &data_dir, &cluster, &options, overrides, &Terminal::default())?;
-    print_report(args, &data_dir, &cluster, &outcome);
-    Ok(())
+    (options, overrides)
 }
 
-/// Prints a summary of the restored data, and the next steps.
-fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: &RestoreReport) {
+fn print_summary(args: &RestoreArgs, data_dir: &Path, restored: &Restored, hash: u32) {
     let directory = data_dir.display();
-    let RestoreReport { restored, hash, notes } = outcome;
     println!(
         "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
         restored.revision, restored.record_count, restored.lease_count,
@@ -230,6 +260,12 @@ fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: 
         let version = restored.cluster_version;
         println!("The cluster version is {version}. It rises unless the servers hold it, too.");
     }
+}
+
+/// Prints a summary of the restored data, and the next steps.
+fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: &RestoreReport) {
+    let RestoreReport { restored, hash, notes } = outcome;
+    print_summary(args, data_dir, restored, *hash);
     let member = id_text(new.member.0);
     let cluster = id_text(restored.cluster.0);
     println!(

@@ -1,6 +1,8 @@
 //! Tests recovery from permanent loss of quorum: one of three servers continues alone with all its
 //! data and grows back to three. Also tests which member id a server with an empty directory gets.
 
+mod logins;
+mod returns;
 mod revisions;
 
 use std::{fs, process::Output};
@@ -72,13 +74,10 @@ fn single_survivor_recovers_the_cluster() {
     });
     nodes[1].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
-    let output = recover(&nodes[0], &["--yes", "--keep-revisions", "--cluster-id", "4711"]);
+    let output = recover(&nodes[0], &["--yes", "--keep-revisions"]);
     assert_succeeds(&output, &["are lost, even if they were acknowledged", "can miss changes"]);
-    let output = recover(&nodes[0], &["--keep-revisions"]);
-    assert_succeeds(
-        &output,
-        &["already a single-member cluster", "as before, but with --cluster-id 0x1267"],
-    );
+    let output = recover(&nodes[0], &["--yes", "--keep-revisions", "--cluster-id", "4711"]);
+    assert_succeeds(&output, &["use --cluster-id 0x1267", &nodes[1].peer, &nodes[2].peer]);
     let founding_flags = ["--initial-cluster-token", "t", "--initial-cluster", &first];
     nodes[0].start(&[&founding_flags[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);

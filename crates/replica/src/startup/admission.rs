@@ -3,12 +3,12 @@
 //! The addresses in `join` and `join-peers` prove nothing, because settings get copied. A server
 //! therefore runs these checks before it changes a cluster's members.
 //!
-//! A cluster that was adopted from etcd, recovered or restored offline has an id that no token
-//! yields. Its token is the one in its members' settings, if they have one.
+//! A cluster that was adopted from etcd, or restored without a server's settings, has an id that no
+//! token yields. Its token is the one in its members' settings, if they have one.
 
 use kvraft_base::ClusterId;
 
-use super::{ListedMember, SALT_MASK, Settings};
+use super::{ListedMember, Responses, RunningPeer, SALT_MASK, Settings};
 
 /// The settings that restrict the clusters that a server may join.
 #[derive(Clone, Debug, Default)]
@@ -65,6 +65,34 @@ impl Applicant {
     #[must_use]
     pub fn needs_tokens(&self, cluster: ClusterId) -> bool {
         self.token.is_some_and(|token| (token.0 ^ cluster.0) & !SALT_MASK != 0)
+    }
+
+    /// Whether the server may join a cluster that its settings do not lead to. Without a token, it
+    /// could not recognize that cluster.
+    #[must_use]
+    pub fn follows_calls(&self, settings: &Settings) -> bool {
+        settings.auto_rejoin && self.token.is_some()
+    }
+
+    /// The addresses of the peers and callers whose cluster has this server's token and awaits it.
+    ///
+    /// A cluster that lists a started member at this address does not count: that member's machine
+    /// may be gone, and its address reused.
+    #[must_use]
+    pub fn find_inviters(&self, settings: &Settings, responses: &Responses) -> Vec<String> {
+        let is_vacancy = |member: &ListedMember| {
+            member.is_learner
+                && member.info.name.is_empty()
+                && settings.has_address_of(&member.info)
+        };
+        let invites = |peer: &&RunningPeer| {
+            self.follows_calls(settings)
+                && !self.needs_tokens(peer.cluster)
+                && self.cluster.is_none_or(|stated| stated == peer.cluster)
+                && peer.members.iter().any(is_vacancy)
+        };
+        let peers = responses.running.iter().chain(&responses.callers);
+        peers.filter(invites).map(|peer| peer.address.clone()).collect()
     }
 
     /// Checks that the server may become a member of `cluster`.

@@ -24,6 +24,15 @@ fn salt_between(one: ClusterId, other: ClusterId) -> Option<u64> {
     Some(one.0 ^ other.0).filter(|salt| salt & !SALT_MASK == 0)
 }
 
+/// The id of the cluster that replaces `old` after a recovery or a restore. It differs, so that the
+/// old members are rejected, but only by its salt, so that the same token still fits.
+#[must_use]
+pub fn successor_id(old: ClusterId, random: u64) -> ClusterId {
+    let ids = [random, !random, random ^ 1 << 62].map(|salt| ClusterId(old.0 ^ (salt & SALT_MASK)));
+    let is_valid = |id: &ClusterId| *id != old && id.0 != 0;
+    ids.into_iter().find(is_valid).expect("at most two of three different ids are excluded")
+}
+
 /// The ids of an initial member whose cluster id is derived from its settings.
 #[derive(Clone, Debug)]
 pub struct DerivedIds {

@@ -148,6 +148,12 @@ pub enum Refusal {
          cluster, remove it from all members"
     )]
     Restoring,
+    /// This server would found an empty cluster, although its settings select a state to restore.
+    #[error(
+        "it would found an empty cluster, but restore-at or restore-revision is set. To restore, \
+         set restore-from too. To create an empty cluster, remove that setting"
+    )]
+    RestorePoint,
     /// The cluster that this server was about to rejoin has lost its data too.
     #[error("the other members now wait to restore a backup; start this server again to take part")]
     RestoreBegan,

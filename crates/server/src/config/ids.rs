@@ -34,6 +34,12 @@ impl IdSalt {
         differs_only_in_salt.then_some(Self(difference))
     }
 
+    /// The salt with which the token in `file`, or the lack of one, yields `cluster`.
+    #[must_use]
+    pub fn of_cluster(file: &ConfigFile, cluster: ClusterId) -> Option<Self> {
+        Self::between(unsalted_cluster_id(file), cluster.0)
+    }
+
     /// Computes a new cluster's salt. The result must be stable, as all initial members must agree
     /// on it.
     #[must_use]
@@ -69,7 +75,7 @@ impl IdSalt {
     #[must_use]
     pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
         // Try both the member id and the cluster id, because only a derived id reveals the salt.
-        // The cluster id is not derived after a restore or recovery, nor is the id of a member that
+        // The cluster id is not derived after an offline restore, nor is the id of a member that
         // was added later.
         let mut names = file.members.iter().map(|member| &member.name).chain(&file.name);
         let salt_for = |name: &String| Self::between(unsalted_id(file, name), identity.member.0);
@@ -78,7 +84,7 @@ impl IdSalt {
         {
             return salt;
         }
-        Self::between(unsalted_cluster_id(file), identity.cluster.0).unwrap_or_default()
+        Self::of_cluster(file, identity.cluster).unwrap_or_default()
     }
 
     /// XORs `id` with the salt. Applying the same salt again restores the original id.

@@ -30,6 +30,17 @@ impl Default for ServerOptions {
 }
 
 impl ServerOptions {
+    /// The key that selects a state of the backup to restore, if one is set.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restore_point_key(&self) -> Option<&'static str> {
+        if self.restore_at.is_empty() {
+            self.restore_revision.map(|_| "restore-revision")
+        } else {
+            Some("restore-at")
+        }
+    }
+
     /// Sets an option, as in `set("grpc-keepalive-interval", "30s")`.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 
 mod admission;
 mod adopt;
+mod calls;
 mod directory;
 mod founder;
 mod monitor;
@@ -31,6 +32,7 @@ use tokio::{sync::watch, time};
 
 pub use self::{
     admission::AdmissionError,
+    calls::Calls,
     monitor::Restart,
     restore_job::{BackupReader, RestoreJob},
     revision::choose_start_revision,
@@ -253,6 +255,7 @@ impl Starter {
         settings.member_directory = self.config.options.member_directory;
         settings.rejoin_if_added = self.config.options.rejoin_if_added;
         settings.has_restore = self.config.options.restore_from.is_set();
+        settings.has_restore_point = self.config.options.restore_point_key().is_some();
         settings.derived = match &self.founder {
             Some(founder) if settings.role != Role::Joiner => founder.derived_ids(&self.config),
             _ => None,
@@ -269,8 +272,10 @@ impl Starter {
         }
         let volume = Fingerprint::of(&self.config.data_dir);
         let mut log = WaitLog::default();
+        let mut calls = Calls::default();
         loop {
             let responses = self.queries.run(self.startup.query(), None).await;
+            self.follow_calls(std::mem::take(&mut calls)).await;
             self.creates_member_directory = self.startup.creates_member_directory(&responses);
             let step = match (self.startup.decide(&responses), &mut adopter) {
                 (Outcome::Adopt(step), Some(adopter)) => {
@@ -285,6 +290,9 @@ impl Starter {
                 Step::Removed => return Ok(false),
                 Step::DecideAgain => continue,
                 Step::Wait(obstacle) => log.log(&obstacle, &responses, &self.startup.settings),
+            }
+            if adopter.is_none() {
+                calls = self.listen_for_calls();
             }
             time::sleep(RETRY_INTERVAL).await;
             // Another volume may have been mounted during the wait.

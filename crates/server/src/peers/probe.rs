@@ -61,6 +61,7 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
     match request_members(address, tls).await? {
         HelloResponse::Members(introduction, _) => Ok(Some(introduction)),
         HelloResponse::Restoring(_) => Err("it has no data, and waits to restore a backup".into()),
+        HelloResponse::Process(_) => Err("it has no usable data, and waits to join".into()),
         _ => Ok(None),
     }
 }
@@ -103,6 +104,8 @@ pub(crate) async fn identify(address: &str, tls: Option<&PeerTls>) -> Responder 
         },
         Ok(HelloResponse::Adopting(data)) => Responder::Adopting(data),
         Ok(HelloResponse::Restoring(report)) => Responder::Restoring(report),
+        // A server that waits to rejoin is no member of any cluster.
+        Ok(HelloResponse::Process(_)) => Responder::Silent,
         // etcd's peer port serves HTTP, but not the path of kvraft's WebSocket.
         Err(DialError::Socket(tungstenite::Error::Http(response)))
             if response.status() == StatusCode::NOT_FOUND =>

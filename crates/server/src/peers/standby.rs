@@ -3,7 +3,7 @@
 //! A waiting server reports its state in place of a member list, and sends its files to a voter
 //! that asks for them. It refuses every other greeting.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use kvraft_base::{Disk as _, MemberId, Members};
 use kvraft_replica::startup::{EtcdData, InboundPeers, RestoreReport};
@@ -26,15 +26,19 @@ use crate::{
 
 const CONNECTION_COUNT_MAX: usize = 64;
 
+/// The maximum number of callers' addresses that a rejoining server records.
+const CALLER_COUNT_MAX: usize = 64;
+
 /// The state that a waiting server offers to its peers.
 #[derive(Clone)]
 pub(crate) enum Standby {
     Adopting(Arc<EtcdDirectory>, watch::Receiver<EtcdData>),
     Restoring(watch::Sender<RestoreState>),
-    /// Reports only its incarnation. To any other query, the server appears to be down.
+    /// Reports only its incarnation, and records the addresses of the servers that greet it.
     Rejoining {
         incarnation: u64,
         member_addresses: Vec<String>,
+        callers: watch::Sender<BTreeSet<String>>,
     },
 }
 
@@ -106,7 +110,11 @@ impl Standby {
                 let data = data.borrow().clone();
                 respond_adopting(socket, &hello, &directory, data).await
             }
-            Self::Rejoining { incarnation, .. } => {
+            Self::Rejoining { incarnation, callers, .. } => {
+                callers.send_modify(|callers| {
+                    let room = CALLER_COUNT_MAX.saturating_sub(callers.len());
+                    callers.extend(hello.addresses.iter().take(room).cloned());
+                });
                 respond_rejoining(socket, &hello, incarnation).await
             }
             Self::Restoring(state) => {
@@ -128,7 +136,8 @@ async fn respond_rejoining(
     hello: &Hello,
     incarnation: u64,
 ) -> anyhow::Result<()> {
-    if hello.to != MemberId::ZERO || hello.features != FEATURE_PROCESS {
+    // A dialer greets a member only after it has received some response to its query.
+    if hello.to != MemberId::ZERO || !matches!(hello.features, 0 | FEATURE_PROCESS) {
         return Ok(());
     }
     let process = ProcessInfo { incarnation, ..ProcessInfo::default() };

@@ -13,6 +13,7 @@ const PRINTERS: &[(&str, &[&str])] = &[
     ("backup/src/force_new_cluster", &["recover", "server", "etcd"]),
     ("backup/", READERS),
     ("bootstrap/src/etcd_args", &["etcd"]),
+    ("bootstrap/src/successor", &["restore"]),
     ("bootstrap/", SERVERS),
     ("chaos/src/cluster/local", &["cluster"]),
     ("chaos/", &["chaos"]),

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use super::{
     assert_advises, assert_serving, exit_log, finding,
-    origin::{EXISTING, Origin, founding_flags},
+    origin::{EXISTING, Origin},
     quoted, run_against,
 };
 use crate::nodes::{Node, combined, run, success, text};
@@ -67,16 +67,11 @@ fn lose_quorum(origin: Origin, nodes: &mut [Node]) {
     assert_advises(&combined(&run(&recover)), "add --yes");
     recover.push("--yes");
     let message = success(&run(&recover));
-    if origin == Origin::Adopted {
-        assert_advises(&message, "With etcd's flags, change nothing");
-        assert_advises(&message, "only the current members and the new server");
-        nodes[1].flags = founding_flags(&nodes[..2]);
-    } else {
-        let (_, rest) = message.split_once("as before, but with ").expect(&message);
-        nodes[0].flags.extend(rest.split([' ', ',']).take(2).map(str::to_owned));
-    }
+    assert_advises(&message, "Start it with its usual settings");
     nodes[0].start(&[]);
-    assert_serving(&nodes[..1]);
+    let lost = message.lines().find(|line| line.ends_with(&nodes[2].peer)).expect(&message);
+    let id = lost.split_whitespace().next().unwrap();
+    run_against(&quoted(&message, "kvraft member remove").replace("ID", id), &nodes[0]);
     origin.join(&mut nodes[..2], 1, &message);
 }
 

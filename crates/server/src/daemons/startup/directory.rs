@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use kvraft_backup::{stored_version, survey};
-use kvraft_base::{ClusterId, DiskError};
+use kvraft_base::DiskError;
 use kvraft_kv::VERSION_MEMBER_DIRECTORY;
-use kvraft_replica::startup::{DiskState, Provenance, StoredMembers};
+use kvraft_replica::startup::{DiskState, Provenance, StoredMembers, successor_id};
 use kvraft_store::Options;
 
 use super::{Starter, revision};
@@ -100,7 +100,7 @@ impl Starter {
         };
         let raises_revision = revision::is_raise_wanted(&self.config.options, Some(stored));
         let data_dir = self.config.data_dir.clone();
-        let cluster = ClusterId(random_u64() >> 1 | 1);
+        let cluster = successor_id(self.config.cluster, random_u64());
         let convert = move || {
             let disk = RealDisk::open(&data_dir)?;
             revision::schedule(&disk, cluster, raises_revision)?;
@@ -114,8 +114,8 @@ impl Starter {
             member = %hex(found.member),
             last = %found.last,
             "forced a new cluster with this server as its only member; remove force-new-cluster, \
-             and add the other servers with empty data directories. Without etcd's flags, later \
-             starts need --cluster-id {cluster:#x}"
+             and add the other servers with empty data directories. If the settings state the \
+             cluster id, change it to {cluster:#x}"
         );
         Ok(())
     }

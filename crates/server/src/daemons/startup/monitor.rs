@@ -106,11 +106,14 @@ impl Starter {
             }
             // A sole founder lists no peers, so only a caller can reveal an existing cluster.
             let is_alone = self.startup.settings.role == Role::SoleFounder;
+            let may_be_invited = matches!(self.startup.disk(), DiskState::Unused(..))
+                && self.applicant.follows_calls(&self.startup.settings);
             let caller = match server.edge().peers.get() {
-                Some(peers) if is_alone => peers.take_rejected_caller(),
+                Some(peers) if is_alone || may_be_invited => peers.take_rejected_caller(),
                 _ => None,
             };
             let responses = self.queries.run(query, caller).await;
+            self.follow_inviters(&responses);
             // The server may have received entries or found a leader during the queries.
             self.observe(server);
             match self.startup.decide(&responses) {

@@ -9,7 +9,7 @@ use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::startup::{
     DiskState, ListedMember, Readded, Responses, RunningPeer, SetAsideProof, Target,
 };
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 
 use super::{Starter, directory::provenance};
 use crate::{
@@ -71,8 +71,11 @@ impl Starter {
             let mut listener = JoinSet::new();
             if server.is_none() && peer.identity.is_current_leader {
                 let addresses = peer.members.iter().flat_map(|it| it.info.peer_addresses.clone());
-                let standby =
-                    Standby::Rejoining { incarnation, member_addresses: addresses.collect() };
+                let standby = Standby::Rejoining {
+                    incarnation,
+                    member_addresses: addresses.collect(),
+                    callers: watch::Sender::default(),
+                };
                 listener.spawn(
                     standby.serve(Port::bind_peers(&self.config)?, self.queries.tls.clone()),
                 );

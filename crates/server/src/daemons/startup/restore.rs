@@ -236,6 +236,12 @@ impl Restorer {
     ) -> Result<(u64, Revision), StartError> {
         self.discard_copy()?;
         tracing::info!(revision = start_revision.0, "restoring the backup");
+        log_unfiltered(
+            Severity::Warning,
+            "restore-from is set, and all members have empty data directories. If the setting is \
+             left from an earlier restore, the cluster loses all writes since then: stop all \
+             servers, remove the setting, and mount their volumes",
+        );
         if options.restore_start_revision == Some(start_revision) {
             tracing::warn!(
                 "restore-start-revision is valid for one restore; raise it before another"

@@ -145,7 +145,7 @@ fn save_and_restore(
     prng: &mut Prng,
     out: &mut Findings,
 ) -> Tried<(Saved, Kv, Table)> {
-    let kept = prng.chance(1, 3).then(|| offline::force(from, prng, out)).transpose()?;
+    let kept = prng.chance(1, 3).then(|| offline::force(from, &[], prng, out)).transpose()?;
     let mut file = SimDisk::default().create("file")?;
     let exported = export(from, ("http", "http"), &*file, &mut |_| true)?;
     if is_salvaged {

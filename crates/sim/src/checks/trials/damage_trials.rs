@@ -104,7 +104,7 @@ impl Trial {
     fn run(&mut self, world: &World, out: &mut Findings) -> Tried {
         if self.cluster.machines.len() > 1 && self.prng.chance(1, 2) {
             let (id, mut machine) = self.cluster.machines.pop_first().expect("there are several");
-            offline::force(&mut machine.disk, &mut self.prng, out)?;
+            offline::force(&mut machine.disk, &[], &mut self.prng, out)?;
             machine.options.cluster = offline::FORCED_CLUSTER;
             self.cluster.machines = [(id, machine)].into();
         }

@@ -1,9 +1,9 @@
 //! Runs the offline operations that replace or delete data, with a power loss at a random point.
 
 use kvraft_backup::{
-    Survey,
+    Survey, Vacancy,
     archive::{Archive, ArchiveWriter, base_name},
-    force_new_cluster, survey,
+    force_new_cluster_with, survey,
 };
 use kvraft_base::{ClusterId, Disk as _, Index, Prng, Revision};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
@@ -40,9 +40,16 @@ pub(super) fn interrupt(
 
 /// Forces a new cluster of one server, with a retry after a power loss. Returns the survey of
 /// the old cluster.
-pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> Tried<Survey> {
+pub(super) fn force(
+    disk: &mut SimDisk,
+    vacancies: &[Vacancy],
+    prng: &mut Prng,
+    out: &mut Findings,
+) -> Tried<Survey> {
     let options = Options::default();
-    let convert = |disk: &SimDisk| Ok(force_new_cluster(disk, &options, FORCED_CLUSTER).map(drop)?);
+    let convert = |disk: &SimDisk| {
+        Ok(force_new_cluster_with(disk, &options, FORCED_CLUSTER, vacancies).map(drop)?)
+    };
     let mut old = survey(disk, &options)?;
     let is_interrupted = interrupt(disk, prng, convert)?;
     let mut new = survey(disk, &options)?;
@@ -54,7 +61,8 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
     out.counts.add(Counter::NewClusterForced, 1);
     let continues = new.last.index == old.last.index.next() && new.term > old.term;
     let keeps_ids = new.member == old.member && new.members.id_max() >= old.members.id_max();
-    if new.cluster == FORCED_CLUSTER && new.is_alone() && new.is_whole() && continues && keeps_ids {
+    let is_alone = new.is_only_started_member() && new.members.learners().len() == vacancies.len();
+    if new.cluster == FORCED_CLUSTER && is_alone && new.is_whole() && continues && keeps_ids {
         return Ok(old);
     }
     Err(format!("forcing a new cluster turns {} into {}", plain(&old), plain(&new)).into())

@@ -5,7 +5,7 @@
 //! - a raise that is scheduled before the conversion survives every power loss;
 //! - its log cannot rebuild the state, because no entry describes the raise.
 
-use kvraft_backup::{Raise, finish_raise, last_revision, raise_revision, schedule_raise};
+use kvraft_backup::{Raise, Vacancy, finish_raise, last_revision, raise_revision, schedule_raise};
 use kvraft_base::{Entry, Prng, Revision};
 use kvraft_kv::{Kv, Versions};
 use kvraft_replica::startup::start_revision_above;
@@ -36,7 +36,8 @@ pub(super) fn try_recovery(
     if finish_raise(&disk.copy(), &options)?.is_some() {
         return Err("it raises the revision of a member of the old cluster".into());
     }
-    let last = offline::force(&mut disk, prng, out)?.last;
+    let vacancy = Vacancy { addresses: vec!["former:2380".to_owned()], promote: true };
+    let last = offline::force(&mut disk, &[vacancy], prng, out)?.last;
     // At a raised revision, the model would include any later entries.
     if world.ledger.agreed().last().map(Entry::position) != Some(last) {
         return Ok(());

@@ -15,6 +15,7 @@ mod joiners;
 mod restore;
 mod root_password;
 mod scene;
+mod successors;
 
 use std::collections::BTreeSet;
 
@@ -44,13 +45,18 @@ const TRIAL_COUNT: u128 = 12;
 
 pub(crate) struct StartTrials {
     prng: Prng,
+    successor_prng: Prng,
     /// The members that have ever written an entry.
     with_log: BTreeSet<MemberId>,
 }
 
 impl StartTrials {
     pub(crate) fn new(root: &Prng) -> Self {
-        Self { prng: root.fork("start trials"), with_log: BTreeSet::new() }
+        Self {
+            prng: root.fork("start trials"),
+            successor_prng: root.fork("successor trials"),
+            with_log: BTreeSet::new(),
+        }
     }
 
     fn is_due(&mut self, world: &World) -> bool {
@@ -71,6 +77,7 @@ impl Observer for StartTrials {
                 out.counts.add(Counter::TrialStart, 1);
                 let scene = Scene::draw(world, &self.with_log, &mut self.prng);
                 self.prng.one_of(&TRIALS)(&scene, &mut self.prng)
+                    .and_then(|()| successors::try_returning(&scene, &mut self.successor_prng))
             }
             Notice::Stage(Stage::Quorum) => root_password::try_starts(&mut self.prng)
                 .and_then(|()| adoption::try_adoption(&mut self.prng))
