@@ -49,14 +49,15 @@ export default {
         (it) => it.state().last < index && it.state(done.node).power === "down",
       ),
       logs,
-      text: `${node} and the leader both lose power. ${node} restarts without the put.`,
+      text: `${node} and the leader both lose power, and the network heals. ${node} restarts without
+        the put.`,
     };
     const leader = restart.next("BecameLeader");
     yield {
       event: leader.until((it) => it.state(leader.node).commit >= index),
       logs,
-      text: `The network heals, and the two running servers elect ${leader.node}. It commits its
-        no-op as entry ${index}, in place of the put.`,
+      text: `The two running servers elect ${leader.node}. It commits its no-op as entry ${index}, in
+        place of the put.`,
     };
     yield showHarm(harm, logs, "The confirmed write is lost.");
   },

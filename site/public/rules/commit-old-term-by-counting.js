@@ -31,16 +31,15 @@ export default {
         .expect((it) => it.holders(index, /no-op/) === rival),
       logs,
       text: `${rival} wins term ${term - 1}, and stores its no-op as entry ${index}. It crashes
-        before any other server receives that entry.`,
+        before any other server receives that entry, and the network heals.`,
     };
     const answer = failure.lastReceived("AppendAnswer");
     yield {
       event: answer.expect((it) => it.fields.matched === index),
       logs,
       arrows: [answer.arrow(`stored entry ${index}`)],
-      text: `The network heals, and ${node} wins term ${term} and copies the old put to
-        ${answer.node}. A majority now has the put, but only the leader has an entry of term
-        ${term}.`,
+      text: `${node} wins term ${term}, and copies the old put to ${answer.node}. A majority now has
+        the put, but only the leader has an entry of term ${term}.`,
     };
     yield {
       event: done.expect((it) => it.node === node && it.holders(index, /no-op/) === rival),

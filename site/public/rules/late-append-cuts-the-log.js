@@ -47,8 +47,9 @@ export default {
       logs,
       arrows: [done.arrow()],
       culprit: done.node,
-      text: `The leader counts the acknowledgement, and responds “done” for an entry that is on one
-        disk. The simulator normally stops here, but this run continues.`,
+      text: `The leader's messages to ${node} are now cut too, but it counts the acknowledgement, and
+        responds “done” for an entry that is on one disk. The simulator normally stops here, but
+        this run continues.`,
     };
     const leader = done.next("Crash", { node: done.node }).next("BecameLeader");
     yield {

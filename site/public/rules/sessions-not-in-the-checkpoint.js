@@ -38,7 +38,7 @@ export default {
     yield {
       event: applied.next("Crash", { node }),
       logs,
-      notes,
+      notes: { ...notes, [node]: "snapshot on disk" },
       text: `${node} saves a snapshot of its state up to entry ${index}, and later loses power.`,
     };
     yield {

@@ -27,8 +27,8 @@ export default {
     yield {
       event: ballot.expect((it) => it.state("server1").role === "candidate"),
       arrows: [ballot.expect((it) => it.fields.to === "server2").arrow(`vote for term ${term}`)],
-      text: `After an outage, server1 and server2 are both candidates in term ${term}. Only the
-        request of server2 reaches server3, which grants its vote.`,
+      text: `After an outage, server1 and server2 are both candidates in term ${term}. The cut links
+        let only the request of server2 reach server3, which grants its vote.`,
     };
     yield {
       event: failure.expect((it) => it.votes().length === 0 && it.index > ballot.index),

@@ -33,8 +33,9 @@ export default {
       event: failure.expect(() => node !== removed),
       logs,
       notes: { [node]: "new list", [other]: "old list", [removed]: "old list" },
-      text: `The leader appends the new list of voters, without a joint configuration. A server uses
-        a list as soon as it is in its log, so the servers now disagree about who votes.`,
+      text: `The leader appends the new list of voters without a joint configuration, and just then
+        the network splits. A server uses a list as soon as it is in its log, so the servers now
+        disagree about who votes.`,
     };
     yield {
       event: failure,
@@ -58,8 +59,8 @@ export default {
       event: leader.expect((it) => it.state(node).role === "leader" && it.isCut(node, other)),
       logs: both,
       arrows: leader.votes().map((vote) => vote.arrow("vote")),
-      text: `The network splits between these pairs, and the old majority elects ${leader.node}.
-        ${node} stays a leader too, because ${added} responds to it.`,
+      text: `On its side of the split, the old majority elects ${leader.node}. ${node} stays a leader
+        too, because ${added} responds to it.`,
     };
     yield {
       event: done.expect((it) => it.holders(index, /x,/) === `${other},${removed}`),

@@ -17,8 +17,8 @@ export default {
       event: vote.expect((it) => it.state("server2").role === "candidate"),
       arrows: [vote.arrow("vote")],
       notes: { server3: "voted for server1" },
-      text: `server1 and server2 are both candidates in term ${term}. server3 votes for server1, and
-        must now refuse every other candidate of this term.`,
+      text: `server1 and server2 are both candidates in term ${term}, and server2 is cut off. server3
+        votes for server1, and must now refuse every other candidate of this term.`,
     };
     yield {
       event: vote
@@ -31,8 +31,9 @@ export default {
       event: failure.expect((it) => it.state().vote === "none"),
       notes: { server3: "has not voted" },
       culprit: "server3",
-      text: `server3 restarts in term ${term} without its vote. The simulator compares each restart
-        with the disk and normally stops here, but this run continues.`,
+      text: `server3 restarts in term ${term} without its vote, and its link to server2 is repaired.
+        The simulator compares each restart with the disk and normally stops here, but this run
+        continues.`,
     };
     const second = failure.next("VoteGranted", { node: "server3", term, candidate: "server2" });
     yield {
