@@ -166,6 +166,11 @@ export class RunEvent {
     return blockedLinks(this.history, time)(this.#number(from), this.#number(to));
   }
 
+  /** @type {(one: string, other: string) => boolean} */
+  isLinked(one, other) {
+    return !this.isCut(one, other) && !this.isCut(other, one);
+  }
+
   /**
    * Whether the viewer's Disconnect has cut a server off from the whole network.
    * @param {string} name
@@ -237,6 +242,15 @@ export class RunEvent {
       .filter((it) => it.kind === "server")
       .map((it) => it.name)
       .filter((name) => test(this.state(name)));
+  }
+
+  /**
+   * Returns the running leader with the highest term, if there is one.
+   * @returns {string | undefined}
+   */
+  leader() {
+    const leaders = this.servers(({ role, power }) => role === "leader" && power === "up");
+    return leaders.toSorted((a, b) => this.state(b).term - this.state(a).term)[0];
   }
 
   /**

@@ -7,6 +7,9 @@ const MESSAGE_LENGTH_MAX = 500;
 
 const UNBREAKABLE_SPACE = /\s+(?=[\d=]|ms\b)|(?<==)\s+/g;
 
+/** Whether the viewer replaces the picture. */
+export const isDetailed = () => document.body.classList.contains("detailed");
+
 export function navigation() {
   const pages = { Lessons: "index.html", "Break Raft": "break.html", Simulator: "simulator.html" };
   const links = Object.entries(pages).map(([text, href]) => make("a", { href }, text));
@@ -18,6 +21,29 @@ export function navigation() {
 export function drawHeading(position, title, toggle) {
   const heading = make("h1", {}, make("small", {}, `${position} `), title);
   return make("section", { id: "heading" }, navigation(), heading, toggle);
+}
+
+/**
+ * Creates a button that `setEnabled` can disable.
+ * @type {(text: string, action: () => void, style?: string) => HTMLButtonElement}
+ */
+export function button(text, action, style) {
+  /** @type {HTMLButtonElement} */
+  const element = make("button", { class: style }, text);
+  element.addEventListener("click", (event) => {
+    if (element.ariaDisabled !== "true") action();
+    // The viewer takes the focus from a clicked button, to free the keys for its shortcuts.
+    if (!isDetailed()) event.stopPropagation();
+  });
+  return element;
+}
+
+/**
+ * The attribute `disabled` would take the keyboard's focus away from the button.
+ * @type {(button: HTMLButtonElement, isEnabled: boolean) => void}
+ */
+export function setEnabled(button, isEnabled) {
+  button.ariaDisabled = String(!isEnabled);
 }
 
 /**
@@ -33,7 +59,7 @@ export const keepTogether = (text) => text.replace(UNBREAKABLE_SPACE, "\u00a0");
 export function onPictureKey(handle) {
   /** @param {KeyboardEvent} event */
   const listener = (event) => {
-    if (document.body.classList.contains("detailed")) return;
+    if (isDetailed()) return;
     event.stopPropagation();
     if (!(event.altKey || event.ctrlKey || event.metaKey || event.shiftKey)) handle(event);
   };

@@ -1,11 +1,11 @@
 // Draws a few entries of each server's log, at one step of a lesson.
 
 import { make } from "viewer/base.js";
+import { describeEntry } from "./entries.js";
 import { drawLegend } from "./picture.js";
 
 /** Consecutive terms get clearly different colours. */
 const TERM_HUES = [330, 205, 160, 265, 25];
-const VALUE_LENGTH_MAX = 8;
 
 const MEANINGS = {
   "in-memory": "only in memory",
@@ -16,27 +16,16 @@ const MEANINGS = {
   members: "members: a new list of voters",
 };
 
-/** @param {string} recorded The text of an entry in a recording. */
-export function describeEntry(recorded) {
-  const [, key, value] = /^Put\(([\w/]{1,8}),([^)]*)\)/.exec(recorded) ?? [];
-  if (key) {
-    return {
-      kind: "put",
-      text: value.length > VALUE_LENGTH_MAX ? `put ${key}` : `${key} = ${value}`,
-    };
-  }
-  const kind = ["no-op", "members"].find((it) => recorded.startsWith(it)) ?? "other";
-  return { kind, text: kind };
-}
-
 /** @type {(event: import("./events.js").RunEvent, server: string, index: number) => HTMLElement} */
 function drawEntry(event, server, index) {
-  const { commit, durable, first } = event.state(server);
-  const entry = event.entry(index, server);
+  const { commit, durable, first, power } = event.state(server);
+  // The recording keeps the last state of a crashed server, of which only the disk remains.
+  const hasMemory = power !== "down";
+  const entry = hasMemory || index <= durable ? event.entry(index, server) : null;
   if (!entry) return make("td", {}, index < first ? make("small", {}, "in snapshot") : "");
   const { kind, text } = describeEntry(entry.text);
   const storage = index <= durable ? "on-disk" : "in-memory";
-  const status = index <= commit ? "committed" : storage;
+  const status = hasMemory && index <= commit ? "committed" : storage;
   const style = `--hue: ${TERM_HUES[entry.term % TERM_HUES.length]}`;
   const attributes = { class: `${kind} ${status}`, style, title: MEANINGS[status] };
   return make("td", attributes, `${text} `, make("small", {}, `term ${entry.term}`));

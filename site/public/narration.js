@@ -1,6 +1,6 @@
 // Turns the events of a live run into steps of one sentence. Routine messages get no step.
 
-import { describeEntry } from "./logs.js";
+import { describeEntry } from "./entries.js";
 
 /** @typedef {import("./events.js").RunEvent} RunEvent */
 /** @typedef {import("./types").LiveStep} LiveStep */
@@ -10,6 +10,20 @@ import { describeEntry } from "./logs.js";
 const SEND_TIME_MAX = 1e6;
 /** The interval of heartbeats in an exercise. Also more than an election needs. */
 const HEARTBEAT_INTERVAL = 100e6;
+/** The time for followers to learn of the last commit. */
+const SETTLE_TIME = 0.3e9;
+/** More than a client's timeout, and than the longest election timeout. */
+const QUIET_TIME = 3.5e9;
+
+/** The messages whose late arrival has an effect. */
+const MESSAGE_NAMES = new Map([
+  ["Append", "an append"],
+  ["AppendAnswer", "an acknowledgement"],
+  ["CommitNotice", "the notice of a commit"],
+  ["Heartbeat", "a heartbeat"],
+  ["VoteRequest", "a request for its vote"],
+  ["VoteAnswer", "the response to its request for a vote"],
+]);
 
 /** @param {RunEvent} event */
 const describeMajority = (event) =>
@@ -17,16 +31,6 @@ const describeMajority = (event) =>
 
 /** @param {string | number} request Such as `put x = 1`. */
 const quotePut = (request) => `“${String(request).replace("put ", "")}”`;
-
-/**
- * Returns the running leader with the highest term, if there is one.
- * @param {RunEvent} event
- * @returns {string | undefined}
- */
-export function findLeader(event) {
-  const leaders = event.servers(({ role, power }) => role === "leader" && power === "up");
-  return leaders.toSorted((a, b) => event.state(b).term - event.state(a).term)[0];
-}
 
 /**
  * Returns one arrow for each server that receives a message of this kind from `node`.
@@ -68,13 +72,61 @@ function describeProcess(event) {
 }
 
 /** @type {Describer} */
-function describeLink(event) {
+function describeFault(event) {
   if (event.kind !== "Fault") return undefined;
-  const [, verb, from, to] = /^(block|unblock) s(\d) s(\d)$/.exec(String(event.fields.what)) ?? [];
-  // A click changes both directions, and this one last.
-  if (!verb || from < to) return undefined;
-  const outcome = verb === "block" ? "is cut, and drops every message" : "is repaired";
-  return { text: `The link between server${to} and server${from} ${outcome}.` };
+  const fault = String(event.fields.what);
+  // These have an event of their own at the server.
+  if (/^(crash|restart|pause|resume) /.test(fault)) return undefined;
+  const [, verb, ...ids] = /^(block|unblock) s(\d) s(\d)$/.exec(fault) ?? [];
+  const [one, other] = ids.toSorted().map((id) => `server${id}`);
+  // The details can also inject other faults, and can change one direction of a link.
+  if (!verb || event.isCut(one, other) !== event.isCut(other, one)) {
+    return { text: `The simulator applies “${fault}”.` };
+  }
+  const outcome = event.isCut(one, other) ? "is cut, and drops every message" : "is repaired";
+  return { text: `The link between ${one} and ${other} ${outcome}.` };
+}
+
+/** @type {Describer} */
+function describeLateArrival(event) {
+  if (event.kind !== "Arrival") return undefined;
+  const send = event.sendEvent();
+  const name = MESSAGE_NAMES.get(send.kind);
+  if (!name) return undefined;
+  const cut = event.isCut(send.node, event.node) ? "their link was cut" : undefined;
+  const fault = { down: "it crashed", paused: "it froze" }[event.state(send.node).power] ?? cut;
+  if (!fault) return undefined;
+  return {
+    arrows: [send.arrow("sent earlier")],
+    text: `${event.node} receives ${name}, which ${send.node} sent before ${fault}.`,
+  };
+}
+
+/**
+ * Explains how the first follower notices that it has lost its leader.
+ * @type {Describer}
+ */
+function describeSuspicion(event) {
+  if (event.kind !== "BecamePreCandidate") return undefined;
+  const { node } = event;
+  const before = event.at(event.time - 1);
+  const { leader } = before.state(node);
+  const leaderless = before.servers((it) => it.power === "up" && it.leader === "none");
+  if (leader === "none" || leaderless.length > 0) return undefined;
+  const contact = event.backUntil(
+    (it) => it.index === 0 || (it.matches("Arrival", { node }) && it.sendEvent().node === leader),
+  );
+  if (event.time - contact.time > 3 * HEARTBEAT_INTERVAL) {
+    return {
+      text: `${node} has received nothing from ${leader} for ${event.millisecondsSince(contact)} ms,
+        so its election timeout expires.`,
+    };
+  }
+  if (event.state(leader).power !== "down") return undefined;
+  return {
+    text: `${node} sees its connection to ${leader} close, so it does not wait for its election
+      timeout.`,
+  };
 }
 
 /** @type {Describer} */
@@ -109,10 +161,10 @@ function describeVictory(event) {
   const count = `${votes.length + 1} of ${event.servers().length} votes`;
   const victory = `${event.node} wins term ${event.fields.term} with ${count}`;
   const arrows = votes.map((vote) => vote.arrow("vote"));
-  if (event.fields.term === 1 || findLeader(event.previous())) {
+  if (event.fields.term === 1 || event.previous().leader()) {
     return { arrows, text: `${victory}.` };
   }
-  const loss = event.previous().backUntil((it) => it.index === 0 || !!findLeader(it.previous()));
+  const loss = event.previous().backUntil((it) => it.index === 0 || !!it.previous().leader());
   return {
     arrows,
     text: `${victory}, after ${event.millisecondsSince(loss)} ms without a leader.`,
@@ -137,6 +189,7 @@ function describeDemotion(event) {
 function describeReturn(event) {
   if (event.kind !== "BecameFollower" || !event.fields.leader) return undefined;
   const { leader, term } = event.fields;
+  if (event.state(String(leader)).power !== "up") return undefined;
   if (event.time - event.latest("BecameLeader", { term }).time < HEARTBEAT_INTERVAL) {
     return undefined;
   }
@@ -216,7 +269,9 @@ function describeCatchUp(event) {
 
 const ROLE_DESCRIBERS = [
   describeProcess,
-  describeLink,
+  describeFault,
+  describeLateArrival,
+  describeSuspicion,
   describeFailedPreVote,
   describeCampaign,
   describeVictory,
@@ -234,12 +289,11 @@ const LOG_DESCRIBERS = [
 /**
  * A client's timeout is not an event, so these steps come from the operations.
  * @param {RunEvent} start Any event of the run.
- * @param {number} sinceTime
  * @returns {Iterable<LiveStep>}
  */
-function* describeFailedPuts(start, sinceTime) {
+function* describeFailedPuts(start) {
   for (const { outcome, text, to } of start.history.run.operations) {
-    if (outcome === "ok" || to === null || to <= sinceTime) continue;
+    if (outcome === "ok" || to === null) continue;
     const put = quotePut(text);
     const sentence =
       outcome === "failed"
@@ -250,24 +304,54 @@ function* describeFailedPuts(start, sinceTime) {
 }
 
 /**
- * Returns the steps after `since`. A sentence occurs only once, because a server without a majority
- * repeats its pre-vote forever.
- * @param {RunEvent} since
- * @param {number} sinceTime The moment on screen. A put may have failed between `since` and then.
- * @param {boolean} hasLog Whether to describe puts and log entries.
+ * Returns a time between two heartbeats, so that a click at rest finds no message in flight.
+ * @type {(run: RunEvent, lastStepTime: number) => number}
  */
-export function narrate(since, sinceTime, hasLog) {
-  const describers = hasLog ? [...ROLE_DESCRIBERS, ...LOG_DESCRIBERS] : ROLE_DESCRIBERS;
+function findRestTime(run, lastStepTime) {
+  const settled = lastStepTime + SETTLE_TIME;
+  const since = run.at(settled - HEARTBEAT_INTERVAL);
+  const heartbeat = since.following(settled - since.time).find((it) => it.kind === "Heartbeat");
+  return heartbeat ? heartbeat.time + 1.5 * HEARTBEAT_INTERVAL : settled;
+}
+
+/**
+ * Returns the steps from one move until just before the next. A sentence occurs only once, because
+ * a server without a majority repeats its pre-vote forever.
+ * @type {(run: RunEvent, from: number, to: number, describers: Describer[]) => LiveStep[]}
+ */
+function describeInterval(run, from, to, describers) {
   /** @type {LiveStep[]} */
   const steps = [];
-  for (const event of since.following(Infinity)) {
+  const since = run.at(from - 1);
+  for (const event of since.following(to - 1 - since.time)) {
     for (const describe of describers) {
       const step = describe(event);
       if (!step || steps.some(({ text }) => text === step.text)) continue;
       steps.push({ ...step, event: event.at(event.time), time: event.time });
     }
   }
-  return [...steps, ...describeFailedPuts(since, sinceTime)].toSorted((a, b) => a.time - b.time);
+  steps.push(...[...describeFailedPuts(run)].filter(({ time }) => from <= time && time < to));
+  steps.sort((a, b) => a.time - b.time);
+
+  // The cluster has rested if the next move follows that very step, or a long quiet time.
+  const restTime = findRestTime(run, steps.at(-1)?.time ?? from);
+  if (to === restTime + 1 || to > restTime + QUIET_TIME) steps.push(describeRest(run, restTime));
+  return steps;
+}
+
+/**
+ * Returns the steps of a run from `startTime` on. The last one describes the cluster at rest.
+ * @param {RunEvent} run Any event of the run.
+ * @param {number} startTime
+ * @param {import("./types").Move[]} moves
+ * @param {boolean} hasLog Whether to describe puts and log entries.
+ */
+export function narrate(run, startTime, moves, hasLog) {
+  const describers = hasLog ? [...ROLE_DESCRIBERS, ...LOG_DESCRIBERS] : ROLE_DESCRIBERS;
+  const times = [startTime, ...moves.map(({ time }) => time).filter((time) => time > startTime)];
+  return times.flatMap((from, index) =>
+    describeInterval(run, from, times[index + 1] ?? Infinity, describers),
+  );
 }
 
 /**
@@ -276,16 +360,17 @@ export function narrate(since, sinceTime, hasLog) {
  * @param {number} time
  * @returns {LiveStep}
  */
-export function describeRest(start, time) {
+function describeRest(start, time) {
   const event = start.at(time);
-  const leader = findLeader(event);
+  const leader = event.leader();
   if (leader) {
     const recent = start.at(time - HEARTBEAT_INTERVAL).following(2 * HEARTBEAT_INTERVAL);
     const arrows = findArrows(recent, "Heartbeat", leader, "heartbeat");
     const text = `${leader} leads term ${event.state(leader).term}, and keeps sending heartbeats.`;
-    return { event, time, arrows, text };
+    return { event, time, arrows, text, isRest: true };
   }
   const isRunning = event.servers(({ power }) => power === "up").length > 0;
   const reason = isRunning ? `can get ${describeMajority(event)}` : "is running";
-  return { event, time, text: `No server ${reason}, so the cluster has no leader.` };
+  const text = `No server ${reason}, so the cluster has no leader.`;
+  return { event, time, text, isRest: true };
 }

@@ -114,6 +114,8 @@ function drawServer({ event, culprit, notes }, name, { x, y }) {
   const status = power === "up" ? role.replace("pre-candidate", "follower") : power;
   const ring = { class: "culprit", cx: x, cy: y, r: SERVER_RADIUS + 5 };
   const note = notes?.[name];
+  // The last term of a crashed server may not have reached its disk.
+  const hasTerm = term > 0 && power !== "down";
   return svg(
     "g",
     { class: `member ${status}` },
@@ -121,7 +123,7 @@ function drawServer({ event, culprit, notes }, name, { x, y }) {
     svg("circle", { cx: x, cy: y, r: SERVER_RADIUS }),
     svg("text", { class: "name", x, y: y - 10 }, `${name} `),
     svg("text", { x, y: y + 6 }, `${status.replace("paused", "frozen")} `),
-    term > 0 ? svg("text", { x, y: y + 21 }, `term ${term} `) : "",
+    hasTerm ? svg("text", { x, y: y + 21 }, `term ${term} `) : "",
     note ? label([note], { x, y: y + SERVER_RADIUS + 4 }, "note") : "",
   );
 }
@@ -148,7 +150,7 @@ function drawArrow({ notes }, arrow, places) {
   const transform = `translate(${tip.x} ${tip.y})rotate(${degrees})`;
   return svg(
     "g",
-    { class: guest ? "arrow external" : "arrow" },
+    { class: guest ? "arrow external" : "arrow", "data-from": arrow.from, "data-to": arrow.to },
     svg("title", {}, `${arrow.from} to ${arrow.to}: ${arrow.label}`),
     line(tail, neck, "shaft"),
     svg("path", { d: "M0 0l-12 6v-12z", transform }),

@@ -1,27 +1,29 @@
-// Plays a live run one step at a time, and applies the learner's clicks at the moment on screen.
+// Plays the run of the learner's moves one step at a time, and adds each click at the moment on
+// screen. Times are virtual nanoseconds.
 //
-// The simulation runs ahead of the picture until the cluster rests, because a sentence may depend on
-// what happens next. A click rewinds it to the moment on screen. Times are virtual nanoseconds.
+// The steps and verdicts depend only on the moves, so an address that lists the moves restores
+// them. The simulation runs ahead of the picture, because a sentence may depend on later events.
+//
+// Invariant: time of each move <= `time`, and `step.time` <= `time` <= time of the next step.
 
 import { RunEvent } from "./events.js";
-import { describeRest, findLeader, narrate } from "./narration.js";
+import { Judge } from "./goals.js";
+import { MOVE_COUNT_MAX, expandMove, followStatus, isPut } from "./moves.js";
+import { narrate } from "./narration.js";
 
-/** @typedef {import("./types").Command} Command */
 /** @typedef {import("./types").LiveStep} LiveStep */
+/** @typedef {import("./types").Move} Move */
 
-/** More than a client's timeout, and than the longest election timeout. */
-const REST_TIME = 3.5e9;
-/** Bounds the simulation of a cluster that never rests. */
-const EXTENSION_COUNT_MAX = 5;
-/** The simulator's limit of clients. Each put has its own. */
-const PUT_COUNT_MAX = 64;
-/** The time for followers to learn of the last commit. */
-const SETTLE_TIME = 0.3e9;
-/** The time for the first election, and then for the first put. */
-const SETUP_TIME = 1e9;
+/** If the logs are shown, they begin with this put. The first election is over by then. */
+const SETUP_PUT = { time: 1e9, text: "put 1" };
+const SETUP_END = 1.7e9;
+/** Enough for a client's timeout and for a few elections. */
+const LOOK_AHEAD = 10e9;
+/** The simulator ends a run after ten minutes. */
+const MOVE_TIME_MAX = 550e9;
+/** The simulator allows 64 clients. Each put has its own, including that of the setup. */
+const PUT_COUNT_MAX = 63;
 
-/** Virtual time per real time while a sentence is new. */
-const SLOW_SPEED = 0.001;
 const READING_MS_MIN = 1000;
 const READING_MS_PER_WORD = 170;
 
@@ -31,21 +33,39 @@ export class Playback {
   time = 0;
   /** The index of the first entry that follows the cluster's setup. */
   firstIndex = 1;
-  /** @type {LiveStep | undefined} */
-  step;
+  /** @type {Move[]} */
+  moves = [];
   /** @type {LiveStep[]} */
-  #upcoming = [];
+  #steps = [];
+  #position = -1;
+  /** @type {Judge | undefined} */
+  #judge;
   #readingMs = 0;
+  /** @type {number | undefined} The simulator's time when the viewer took control, while it has. */
+  #handOverTime;
   #queue = Promise.resolve();
   #queuedCount = 0;
 
   /**
    * @param {App} app
-   * @param {boolean} hasLog
+   * @param {import("./types").Exercise} exercise
    */
-  constructor(app, hasLog) {
+  constructor(app, exercise) {
     this.app = app;
-    this.hasLog = hasLog;
+    this.exercise = exercise;
+  }
+
+  /** @returns {LiveStep | undefined} */
+  get step() {
+    return this.#steps[this.#position];
+  }
+
+  get earlierSteps() {
+    return this.#steps.slice(0, this.#position);
+  }
+
+  get verdict() {
+    return this.#judge?.verdictAt(this.#position);
   }
 
   get isBusy() {
@@ -53,118 +73,132 @@ export class Playback {
   }
 
   get isAtRest() {
-    return this.#upcoming.length === 0;
+    return this.#position === this.#steps.length - 1;
+  }
+
+  /** Whether the run has no room for another move. */
+  get isFull() {
+    return this.moves.length >= MOVE_COUNT_MAX || this.time > MOVE_TIME_MAX;
+  }
+
+  get canPut() {
+    return !this.isFull && this.moves.filter(isPut).length < PUT_COUNT_MAX;
   }
 
   get pace() {
     if (this.isPaused) return "paused";
     if (!this.step) return "starting";
-    if (this.isAtRest) return "waiting for your click";
-    return this.#readingMs > 0 ? "slow motion" : "real time";
+    if (this.#isWaiting) return "waiting for your click";
+    return this.#readingMs > 0 ? "stopped for this step" : "real time";
+  }
+
+  get #isWaiting() {
+    return this.isAtRest || this.verdict?.stopsClock;
   }
 
   /**
-   * May be later than the run's last event, because timers are not recorded.
-   * @returns {number}
+   * Replays the moves of an address, and pauses if more steps follow.
+   * @param {Move[]} moves
+   * @param {number} time
    */
-  get #simulatedTime() {
-    return this.app.live.status.now;
-  }
-
-  /** Starts with a healthy cluster. If the logs are shown, they contain one put. */
-  restart() {
+  open(moves, time) {
     return this.#enqueue(async () => {
-      await this.#send({ do: "exercise" });
-      let end = await this.#send({ do: "until", at: SETUP_TIME });
-      if (this.hasLog) {
-        this.firstIndex = end.state(findLeader(end)).last + 1;
-        await this.#send(createPut(end));
-        end = await this.#send({ do: "until", at: 2 * SETUP_TIME });
-      }
-      await this.#simulateAhead(end);
-      this.isPaused = false;
-      this.#showNext();
+      this.time = Math.max(time, ...moves.map((move) => move.time));
+      await this.#simulate(moves);
+      this.#showMoment();
+      this.isPaused = !this.isAtRest;
     });
   }
 
-  /** @param {(now: RunEvent) => Command[]} choose Gets the cluster as earlier clicks have left it. */
+  /** @param {(now: RunEvent) => string[]} choose Gets the cluster as earlier clicks have left it. */
   act(choose) {
     return this.#enqueue(async () => {
-      const commands = this.step ? choose(this.step.event.at(this.time)) : [];
-      const since = await this.#send({ do: "back", at: Math.round(this.time) });
-      for (const command of commands) await this.#send(command);
-      await this.#simulateAhead(since);
-      this.#showNext();
+      if (!this.step || this.isFull) return;
+      // A move follows all events that have been shown.
+      const time = this.time + 1;
+      const added = choose(this.step.event.at(this.time)).map((text) => ({ time, text }));
+      if (added.length === 0) return;
+      await this.#simulate([...this.moves, ...added]);
+      this.#showStep(this.#steps.findIndex((step) => step.time >= time));
     });
   }
 
   /** Rewinds the simulation to the moment on screen, for the viewer. */
   handToViewer() {
     return this.#enqueue(async () => {
-      await this.#send({ do: "back", at: Math.round(this.time) });
-      this.time = this.#simulatedTime;
+      await this.#send({ do: "back", at: this.time });
+      this.#handOverTime = this.app.live.status.now;
     });
+  }
+
+  /**
+   * Adopts the viewer's faults, rewinds and time, while it has control.
+   * @param {{ now: number, done: string[] }} status
+   */
+  followViewer(status) {
+    if (this.#handOverTime === undefined) return;
+    this.moves = followStatus(this.moves, status);
+    if (status.now !== this.#handOverTime) this.time = status.now;
   }
 
   /** Continues from the moment at which the viewer has left the simulation. */
   takeFromViewer() {
     return this.#enqueue(async () => {
-      const since = await this.#send({ do: "pause" });
-      const time = this.#simulatedTime;
-      const event = await this.#simulateAhead(since);
-      if (time === this.time) return;
-      const text = "The run continues from the moment at which you closed the details.";
-      this.#upcoming.unshift({ event, time, text });
-      this.#showNext();
+      await this.#send({ do: "pause" });
+      this.#handOverTime = undefined;
+      await this.#simulate(this.moves);
+      this.#showMoment();
     });
   }
 
   /** Shows the next step at once. */
   skip() {
-    if (!this.isBusy) this.#showNext();
-  }
-
-  /** @param {number} elapsedMs Real time. */
-  advance(elapsedMs) {
-    if (this.isPaused || this.isBusy || this.isAtRest) return;
-    const isReading = this.#readingMs > 0;
-    this.#readingMs -= elapsedMs;
-    const time = this.time + elapsedMs * 1e6 * (isReading ? SLOW_SPEED : 1);
-    if (time < this.#upcoming[0].time - 1) this.time = time;
-    else if (!isReading) this.#showNext();
-  }
-
-  #showNext() {
-    const step = this.#upcoming.shift();
-    if (!step) return;
-    this.step = step;
-    this.time = step.time;
-    this.#readingMs = READING_MS_MIN + step.text.split(/\s+/).length * READING_MS_PER_WORD;
+    if (!this.isBusy && !this.isAtRest) this.#showStep(this.#position + 1);
   }
 
   /**
-   * Finds the steps up to the cluster's next rest. Returns `since` as an event of the longer run.
-   * @param {RunEvent} since
+   * The clock stands still while a sentence is new, so a click finds the state that it describes.
+   * @param {number} elapsedMs Real time.
    */
-  async #simulateAhead(since) {
-    const sinceTime = this.#simulatedTime;
-    let last = sinceTime;
-    for (let count = 0; ; count++) {
-      const until = last + REST_TIME + SETTLE_TIME;
-      const { history } = await this.#send({ do: "until", at: until });
-      const start = new RunEvent(history, since.index);
-      const steps = narrate(start, sinceTime, this.hasLog);
-      last = steps.at(-1)?.time ?? last;
-      if (last + REST_TIME <= until || count === EXTENSION_COUNT_MAX) {
-        this.#upcoming = [...steps, describeRest(start, last + SETTLE_TIME)];
-        return start;
-      }
-    }
+  advance(elapsedMs) {
+    if (this.isPaused || this.isBusy || this.#isWaiting) return;
+    this.#readingMs -= elapsedMs;
+    if (this.#readingMs > 0) return;
+    this.time += Math.round(elapsedMs * 1e6);
+    if (this.time >= this.#steps[this.#position + 1].time) this.#showStep(this.#position + 1);
+  }
+
+  /** @param {number} position */
+  #showStep(position) {
+    const { text, time } = this.#steps[position];
+    this.#position = position;
+    this.time = time;
+    this.#readingMs = READING_MS_MIN + text.split(/\s+/).length * READING_MS_PER_WORD;
+  }
+
+  /** Shows the last step up to the moment on screen, or else the first one. */
+  #showMoment() {
+    const time = Math.max(this.time, this.#steps[0].time);
+    this.#showStep(this.#steps.findLastIndex((step) => step.time <= time));
+    this.time = time;
+  }
+
+  /** @param {Move[]} moves */
+  async #simulate(moves) {
+    const { hasLog = false } = this.exercise;
+    const items = (hasLog ? [SETUP_PUT, ...moves] : moves).flatMap(expandMove);
+    const at = Math.max(this.time, SETUP_END) + LOOK_AHEAD;
+    const end = await this.#send({ do: "exercise", moves: items, at });
+    const empty = end.at(SETUP_PUT.time);
+    this.firstIndex = Math.max(...empty.servers().map((name) => empty.state(name).last)) + 1;
+    this.moves = moves;
+    this.#steps = narrate(end, SETUP_END, moves, hasLog);
+    this.#judge = new Judge(this.exercise, end.at(SETUP_END), moves, this.#steps);
   }
 
   /**
    * Executes a command, and returns the run's last event.
-   * @param {Command} command
+   * @param {import("./types").Command} command
    */
   async #send(command) {
     /** @type {Untyped} */
@@ -182,19 +216,4 @@ export class Playback {
     this.#queue = this.#queue.then(work).finally(() => this.#queuedCount--);
     return this.#queue;
   }
-}
-
-/**
- * Returns a put for the leader, or else for a running server, or else for the first one.
- * @param {RunEvent} now
- * @returns {Command}
- */
-export function createPut(now) {
-  const [name] = [...now.servers(({ power }) => power === "up"), ...now.servers()];
-  return { do: "put", server: Number((findLeader(now) ?? name).at(-1)) };
-}
-
-/** @param {RunEvent} now */
-export function canPut(now) {
-  return now.history.run.operations.length < PUT_COUNT_MAX;
 }

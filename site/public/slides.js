@@ -4,6 +4,7 @@ import { make } from "viewer/base.js";
 import { RunEvent } from "./events.js";
 import { LESSONS } from "./lessons.js";
 import { drawLogs } from "./logs.js";
+import { recallAddress } from "./moves.js";
 import { drawPatch } from "./patch.js";
 import { drawPicture } from "./picture.js";
 import { RULES } from "./rules.js";
@@ -40,7 +41,7 @@ export async function lessonDeck(name) {
     title,
     sources,
     slides: parts.flat(),
-    exit: { text: "Try it", href: `exercise.html?lesson=${name}` },
+    exit: { text: "Try it", href: recallAddress(name) },
   };
 }
 

@@ -3,7 +3,14 @@
 import { clamp, make } from "viewer/base.js";
 import "viewer/main.js";
 import { showDetails } from "./details.js";
-import { drawHeading, keepTogether, onPictureKey, showFailure } from "./frame.js";
+import {
+  button,
+  drawHeading,
+  keepTogether,
+  onPictureKey,
+  setEnabled,
+  showFailure,
+} from "./frame.js";
 import { LESSONS } from "./lessons.js";
 import { lessonDeck, ruleDeck } from "./slides.js";
 
@@ -16,9 +23,9 @@ class Player {
   #text = make("p", { id: "step", "aria-live": "polite" });
   #count = make("output");
   #bar = make("div", { id: "progress" });
-  #back = make("button", { onclick: () => this.show(this.#index - 1) }, "Back");
-  #next = make("button", { class: "primary", onclick: () => this.show(this.#index + 1) });
-  #toggle = make("button", { onclick: () => this.#toggleDetails() });
+  #back = button("Back", () => this.show(this.#index - 1));
+  #next = button("Next", () => this.show(this.#index + 1), "primary");
+  #toggle = button("Show details", () => this.#toggleDetails());
 
   /**
    * @param {App} app
@@ -48,12 +55,12 @@ class Player {
     this.#text.textContent = keepTogether(text ?? "");
     if (moment?.event.hasBug()) this.#text.prepend(make("mark", {}, "With the bug"), " ");
 
-    this.#back.disabled = index === 0;
+    setEnabled(this.#back, index > 0);
     this.#next.textContent = index === slides.length - 1 ? exit.text : (action ?? "Next");
     this.#count.textContent = `Step ${index + 1} of ${slides.length}`;
     this.#bar.style.width = `${(100 * (index + 1)) / slides.length}%`;
 
-    this.#toggle.disabled = !moment;
+    setEnabled(this.#toggle, moment !== undefined);
     this.#toggle.textContent = this.#wantsDetails ? "Hide details" : "Show details";
     const hasDetails = this.#wantsDetails && moment !== undefined;
     document.body.classList.toggle("detailed", hasDetails);

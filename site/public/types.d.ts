@@ -1,4 +1,5 @@
 import type { RunEvent } from "./events.js";
+import type { Attempt } from "./goals.js";
 
 /** The parameters of a link to the simulator, as unvalidated text. */
 export type Link = Record<"seed" | "servers" | "faults" | "until", string>;
@@ -46,14 +47,36 @@ export type StepFinder = (start: RunEvent) => Iterable<Step>;
 export interface LiveStep extends Step {
   /** In nanoseconds. It may be later than the event. */
   time: number;
+  /** Whether nothing changes after this step without another move. */
+  isRest?: boolean;
+}
+
+/** A click in an exercise, or a fault that its details have injected. */
+export interface Move {
+  /** In nanoseconds. */
+  time: number;
+  /** `put 1`, `cut 1 2`, `repair 1 2`, or a fault of a plan, such as `crash 1`. */
+  text: string;
+}
+
+/** The result of checking an exercise's goal. */
+export interface Verdict {
+  /** A hint follows a wrong move. `next` is what to do or to watch on the way to the goal. */
+  kind: "solved" | "hint" | "next";
+  text: string;
+  /** Whether the run waits at this step for a click. */
+  stopsClock?: boolean;
 }
 
 /** A command of `crates/sim/src/live.rs`. */
-export type Command = { do: string } & Record<string, string | number>;
+export type Command = { do: string } & Record<string, unknown>;
 
 export interface Exercise {
+  /** States the goal. */
   question: string;
   answer: string;
+  /** Checks the goal at one step. The page keeps the first solution. */
+  check(attempt: Attempt): Verdict;
   servers: number;
   /** Whether the learner sees the logs, and can send puts. */
   hasLog?: boolean;

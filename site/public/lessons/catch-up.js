@@ -1,3 +1,5 @@
+import { hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "catch-up",
@@ -50,6 +52,27 @@ export default {
       one of those two servers, and gets it only if it has the entry too.`,
     servers: 3,
     hasLog: true,
+    check(attempt) {
+      const { crashed, now } = attempt;
+      const objection = attempt.objectToCuts();
+      if (objection) return objection;
+      const outage = attempt
+        .find("Crash")
+        .findLast((it) => it.servers(({ power }) => power !== "down").length === 0);
+      if (!outage) {
+        const restart = attempt.find("Start").at(-1);
+        if (!restart || crashed.includes(restart.node)) return next("Crash every running server.");
+        return hint(
+          `${restart.node} restarted too early. All three must be down at the same time.`,
+        );
+      }
+      if (crashed.length > 0) return next("Now restart every server.");
+      const index = attempt.committedIndex(outage);
+      const isBehind = now.servers(({ commit }) => commit < index).length > 0;
+      if (isBehind || !attempt.leader || !attempt.isAtRest) return next("Watch the logs.");
+      return solved(`The log was committed up to entry ${index}, and every server has all of these
+        entries.`);
+    },
   },
   sources: {
     "sending entries": "source/crates/raft/src/replicate.rs.html#fn.send_appends",

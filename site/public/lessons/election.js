@@ -1,3 +1,5 @@
+import { hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "election",
@@ -52,8 +54,19 @@ export default {
       leader?`,
     answer: `It needs two of three votes, and has only its own. It cannot tell whether the others
       have crashed or are only unreachable. In the second case, they could have a leader of their
-      own.`,
+      own. The successor usually wins within milliseconds, because a crash closes the leader's
+      connections. Exercise 3 shows a failure that takes longer to notice.`,
     servers: 3,
+    check(attempt) {
+      const { crashed, leader, now } = attempt;
+      const bystander = crashed.find((name) => now.state(name).role !== "leader");
+      if (bystander) return hint(`${bystander} was not the leader when it crashed. Restart it.`);
+      const objection = attempt.objectToCuts();
+      if (objection) return objection;
+      if (crashed.length < 2) return next(leader ? `Now crash ${leader}.` : "Wait for a leader.");
+      if (!attempt.isAtRest) return next("Watch the last server.");
+      return solved("Two leaders have crashed in turn, and the last server cannot win alone.");
+    },
   },
   sources: {
     "granting a vote": "source/crates/raft/src/candidate.rs.html#fn.on_vote_request",

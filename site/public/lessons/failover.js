@@ -1,3 +1,5 @@
+import { hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "failover",
@@ -70,13 +72,33 @@ export default {
     },
   },
   exercise: {
-    question: `Freeze the leader. How long is the cluster without a leader, and why not make that
-      time much shorter?`,
+    question: `Freeze the leader until another server takes over. How long does that take, and why
+      not make it much shorter?`,
     answer: `Usually one to two seconds: an election timeout, and then the vote. With a much shorter
       timeout, a few delayed heartbeats would look like a failure, and needless elections would
-      interrupt writes.`,
+      interrupt writes. The crash in exercise 1 took only milliseconds to notice, because it closed
+      the leader's connections. A frozen leader's connections stay open.`,
     servers: 5,
     fault: "pause",
+    check(attempt) {
+      const { frozen, now } = attempt;
+      const freeze = attempt.find("Pause").findLast((it) => it.previous().leader() === it.node);
+      const isFrozen = freeze !== undefined && frozen.includes(freeze.node);
+      const victory = attempt.find("BecameLeader").at(-1);
+      const objection = attempt.objectToCuts();
+      if (objection) return objection;
+      if (isFrozen && victory && victory.index > freeze.index) {
+        return solved(`The cluster had no leader for ${victory.millisecondsSince(freeze)} ms. Open
+          connections show no failure, so the followers had to wait for a timeout.`);
+      }
+      if (isFrozen && frozen.length > now.servers().length / 2) {
+        return hint("An election needs three running servers. Resume a follower.");
+      }
+      if (isFrozen) return next("Wait for an election timeout.");
+      if (frozen.length > 0) return hint(`${frozen[0]} was not the leader. Resume it.`);
+      if (freeze) return hint("The leader resumed before it was replaced. Freeze it for longer.");
+      return next("Freeze the leader.");
+    },
   },
   sources: {
     "the coordinator": "source/crates/coord/src/coordinator.rs.html",

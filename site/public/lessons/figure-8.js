@@ -1,3 +1,21 @@
+import { SEND_PUT_NOW, hint, next, solved, storedPuts } from "../goals.js";
+
+/**
+ * Judges an attempt whose leader has a majority, and has inherited no uncommitted put.
+ * @param {import("../goals.js").Attempt} attempt
+ */
+function judgeHealthyCluster(attempt) {
+  const victory = attempt.find("BecameLeader").at(-1);
+  const reply = attempt.find("Reply").findLast((it) => it.fields.what === "done");
+  const latest = Math.max(victory?.time ?? 0, reply?.time ?? 0);
+  const isNews = attempt.moves.every(({ time }) => time <= latest);
+  if (!isNews) return next("Leave the leader without a majority.");
+  if (reply?.time === latest) {
+    return hint("That put was committed in its own term. Keep the next one from a majority.");
+  }
+  return hint("This leader has inherited no uncommitted put. Crash every running follower.");
+}
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "figure-8",
@@ -83,13 +101,36 @@ export default {
     },
   },
   exercise: {
-    question: `Crash the leader, and find the first entry of the next term. How does this no-op help
-      to commit older entries?`,
-    answer: `The no-op is from the leader's own term, so the leader may count its copies. Once a
-      majority has it, no server that lacks it can win an election. Committing it therefore commits
-      all entries before it, without waiting for a client's next write.`,
+    question: `Crash both followers, and send a put. Then get it committed in a later term. How does
+      the no-op help?`,
+    answer: `Restart a follower: the server with the put wins the next term, and appends a no-op. The
+      no-op is from the leader's own term, so the leader may count its copies. Once a majority has
+      it, no server that lacks it can win an election. Committing it therefore commits all entries
+      before it, without waiting for a client's next write.`,
     servers: 3,
     hasLog: true,
+    check(attempt) {
+      const { leader, now } = attempt;
+      const victory = attempt.find("BecameLeader").findLast((it) => it.node === leader);
+      if (victory) {
+        const committedBefore = attempt.committedIndex(victory);
+        const put = storedPuts(victory, victory.node).find(({ index }) => index > committedBefore);
+        if (put && now.state(leader).commit >= put.index) {
+          return solved(`${leader} counted the copies of its no-op of term ${victory.fields.term},
+            and so also committed “${put.text}” of term ${put.term}.`);
+        }
+        if (put && attempt.hasQuorum()) return next("Watch the no-op.");
+      }
+      if (attempt.hasQuorum()) return judgeHealthyCluster(attempt);
+      const put = attempt.uncommittedPut();
+      if (put) {
+        const task = leader ? `Wait until ${leader} steps down` : "Now bring a majority back";
+        return next(`“${put.text}” is stored, but not committed. ${task}.`);
+      }
+      if (attempt.isLeaderStranded()) return SEND_PUT_NOW;
+      if (leader || !attempt.isAtRest) return next("Watch the logs.");
+      return hint("Only a leader appends a put, and there is none. Bring a majority back.");
+    },
   },
   sources: {
     "the commit rule": "source/crates/raft/src/leader.rs.html#fn.advance_commit",

@@ -1,3 +1,5 @@
+import { hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "partition",
@@ -59,11 +61,29 @@ export default {
     },
   },
   exercise: {
-    question: `Cut four links, to separate server1 and server2 from the other two. Can either side
-      elect a leader?`,
+    question: `Cut four links, to split these servers into two pairs. Can either pair elect a
+      leader?`,
     answer: `No: a majority of four is three. If two were enough, both sides could commit
       conflicting writes. Four servers therefore tolerate only one failure, just as three do.`,
     servers: 4,
+    check(attempt) {
+      const { crashed, now } = attempt;
+      if (crashed.length > 0) return hint(`This goal needs all servers. Restart ${crashed[0]}.`);
+      const [first, ...others] = now.servers();
+      const hasTwoPairs = others.some((partner) => {
+        const [third, fourth] = others.filter((name) => name !== partner);
+        return now.isLinked(first, partner) && now.isLinked(third, fourth);
+      });
+      if (!hasTwoPairs) {
+        return hint("Each pair needs its own link, and no two such links remain. Repair one.");
+      }
+      const cutCount = attempt.cutLinks().length;
+      if (cutCount < 4) return next(`Cut links between the pairs: ${cutCount} of 4.`);
+      if (attempt.leader || !attempt.isAtRest) return next("Watch both pairs.");
+      return solved(
+        "All four servers run, but each pair has only two of the three votes it needs.",
+      );
+    },
   },
   sources: {
     "stepping down": "source/crates/raft/src/leader.rs.html#fn.quorum_deadline",

@@ -1,5 +1,28 @@
 // Each update of these runs may find another seed, so the steps assume nothing about their faults.
 
+import { SEND_PUT_NOW, hint, next, solved, storedPuts } from "../goals.js";
+import { isPut } from "../moves.js";
+
+/** The goal of the exercise. */
+const CLICK_COUNT_MAX = 4;
+
+/**
+ * Returns the puts that a truncation removes from its server's disk.
+ * @param {import("../events.js").RunEvent} truncation
+ */
+function findDeletedPuts(truncation) {
+  const { node, time, fields } = truncation;
+  const puts = storedPuts(truncation.at(time - 1), node);
+  const deleted = puts.filter(({ index }) => index >= Number(fields.first));
+  return deleted.map(({ text }) => ({ node, text, time }));
+}
+
+/** @param {import("../events.js").RunEvent} event */
+function hasUnsyncedPut(event) {
+  const { durable, last } = event.state();
+  return last > durable && /^Put/.test(event.entry(last)?.text ?? "");
+}
+
 /** @param {import("../events.js").RunEvent} start */
 function inspect(start) {
   const { history } = start;
@@ -82,14 +105,38 @@ export default {
     },
   },
   exercise: {
-    question: `Find the fewest clicks that make a server delete a put from its log. While you
-      click, “Pause” stops the clock.`,
-    answer: `Four clicks are enough. Cut both links of the leader, and send it a put at once. Wait
-      for a new leader, and then repair the link between the two. Each click is needed, so the run
+    question: `Make a server delete a put from its disk, with at most four clicks. “Pause” and
+      “Skip” do not count.`,
+    answer: `Cut both links of the leader, and send it a put. Wait for a new leader, and then repair
+      the link between the two. Without any one of these clicks, no put is deleted, so the run
       cannot shrink further. To watch the simulator shrink a run, use
       “kvraft sim --example stale-read --shrink”.`,
     servers: 3,
     hasLog: true,
+    check(attempt) {
+      const { moves } = attempt;
+      const [deletion] = attempt.find("LogTruncated").flatMap(findDeletedPuts);
+      if (deletion) {
+        const { node, text, time } = deletion;
+        const count = moves.filter((move) => move.time <= time).length;
+        const fact = `${node} has deleted “${text}” from its disk, after ${count} clicks.`;
+        if (count <= CLICK_COUNT_MAX) return solved(fact);
+        return hint(`${fact} Start again, and leave out each click that is not needed.`);
+      }
+      if (attempt.find("Crash").some(hasUnsyncedPut)) {
+        return hint("That put was only in memory when its server crashed. Start again.");
+      }
+      if (attempt.isLeaderStranded()) return SEND_PUT_NOW;
+      const put = attempt.uncommittedPut();
+      if (put && (put.server !== attempt.leader || !attempt.hasQuorum())) {
+        return next(`“${put.text}” is not committed. A leader that lacks it must reach
+          ${put.server}.`);
+      }
+      const isPutLast = moves.slice(-1).some(isPut);
+      if (!isPutLast) return next("A leader must store a put while it has no majority.");
+      if (!attempt.isAtRest) return next("Watch the logs.");
+      return hint("No server is left with an uncommitted put, and only such a put can be deleted.");
+    },
   },
   sources: {
     "the bug": "source/bugs/dedup-off.patch.html",

@@ -1,3 +1,5 @@
+import { hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "vote",
@@ -15,8 +17,7 @@ export default {
           ${request.millisecondsSince(candidate)} ms later. In that time, it synced its new term and
           its vote to disk.`,
       };
-      // The second voter has the slower disk.
-      const answer = request.next("VoteAnswer").next("VoteAnswer", { term: 1, granted: "yes" });
+      const answer = request.next("VoteAnswer", { term: 1, granted: "yes" });
       const vote = request.next("VoteGranted", { node: answer.node });
       yield {
         event: vote,
@@ -25,7 +26,7 @@ export default {
           vote is only in memory, so a power failure now would erase it.`,
       };
       yield {
-        event: answer.expect((it) => it.millisecondsSince(vote) > 1),
+        event: answer.expect((it) => it.millisecondsSince(vote) > 1 && !it.leader()),
         arrows: [answer.arrow("vote")],
         notes: { [vote.node]: "vote on disk" },
         text: `After ${answer.millisecondsSince(vote)} ms the vote is on disk, and ${vote.node}
@@ -61,6 +62,23 @@ export default {
       vote. From term 0, it could vote again in a past term, or accept entries from a leader that
       has been replaced.`,
     servers: 3,
+    check(attempt) {
+      const { crashed, now } = attempt;
+      /** @param {ServerState} state */
+      const isFollower = ({ role }) => role === "follower" || role === "pre-candidate";
+      const restarts = attempt.find("Start");
+      const restart = restarts.find((it) => isFollower(it.previous().state(it.node)));
+      if (restart) {
+        const { term, vote } = restart.state();
+        const ballot = vote === "none" ? "" : `, and its vote for ${vote},`;
+        return solved(`${restart.node} has read term ${term}${ballot} from its disk.`);
+      }
+      const follower = crashed.find((name) => isFollower(now.state(name)));
+      if (follower) return next(`Now restart ${follower}.`);
+      const other = crashed[0] ?? restarts[0]?.node;
+      if (other) return hint(`${other} was not a follower when it crashed. Crash one that is.`);
+      return attempt.objectToCuts() ?? next("Crash a follower.");
+    },
   },
   sources: {
     "waiting for the disk": "source/crates/raft/src/disk_progress.rs.html#fn.hold_back",

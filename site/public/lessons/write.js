@@ -1,3 +1,5 @@
+import { SEND_PUT_NOW, hint, next, solved } from "../goals.js";
+
 /** @type {import("../types").Lesson} */
 export default {
   name: "write",
@@ -67,9 +69,33 @@ export default {
     question: `Crash one follower, and send a put. Then do the same with the other. When does the
       leader stop committing?`,
     answer: `After the second crash. The leader and one follower are still a majority of three, but
-      the leader alone is not.`,
+      the leader alone is not. It stores the second put on its disk, but cannot commit it.`,
     servers: 3,
     hasLog: true,
+    check(attempt) {
+      const { crashed, leader, now } = attempt;
+      const oldLeader = crashed.find((name) => now.state(name).role === "leader");
+      if (oldLeader) return hint(`${oldLeader} was the leader, not a follower. Restart it.`);
+      const objection = attempt.objectToCuts();
+      if (objection) return objection;
+      if (crashed.length === 0) return next("Crash a follower.");
+      const hasFirstPut = attempt
+        .find("Reply")
+        .filter((it) => it.fields.what === "done")
+        .some((it) => it.servers(({ power }) => power === "down").length === 1);
+      if (crashed.length === 1) {
+        return next(hasFirstPut ? "Now crash the other follower." : "Get a put committed.");
+      }
+      if (!hasFirstPut) {
+        return hint("No put was committed while just one follower was down. Restart one of them.");
+      }
+      if (attempt.isLeaderStranded()) return SEND_PUT_NOW;
+      if (leader) return next("Watch the put in the leader's log.");
+      const put = attempt.uncommittedPut();
+      if (!put) return hint("The leader stepped down before a put arrived. Restart a follower.");
+      return solved(`Two servers committed a put. Alone, ${put.server} has stored “${put.text}”,
+        but cannot commit it.`);
+    },
   },
   sources: {
     appending: "source/crates/raft/src/follower.rs.html#fn.on_append",

@@ -12,7 +12,8 @@ import { test as base } from "../viewer/page";
 /** The folder of the static site. `cargo xtask site --test` sets it. */
 export const SITE = process.env.KVRAFT_SITE;
 
-export const SCREENS = { laptop: { width: 1366, height: 768 }, phone: { width: 390, height: 844 } };
+/** A phone's browser leaves this much of its screen to the page. */
+export const SCREENS = { laptop: { width: 1280, height: 720 }, phone: { width: 390, height: 664 } };
 
 const PREFIX = "/kvraft/";
 const TYPES: Record<string, string> = {

@@ -6,6 +6,9 @@ export function inspectSlide() {
   const defects = all("html, #scene")
     .filter((it) => it.scrollWidth > it.clientWidth)
     .map((it) => `${it.tagName} is too wide`);
+  if (all("#picture").length > 0 && all("#scene").some((it) => it.scrollHeight > it.clientHeight)) {
+    defects.push("a part of the scene is hidden");
+  }
   const labels = all("#picture :is(.label, .member .name)");
   for (const [index, label] of labels.entries()) {
     for (const other of labels.slice(index + 1)) {

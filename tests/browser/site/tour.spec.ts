@@ -48,7 +48,10 @@ for (const [kind, chapters] of Object.entries({ lesson: LESSONS, rule: RULES }))
           await page.screenshot({ path: scratch(`${step}.png`) });
           expect(defects, caption).toEqual([]);
           expect(controlCount).toBe(3);
-          await expect(page.locator("#lesson")).toBeInViewport({ ratio: 0.99 });
+          // On a phone, the page scrolls as a whole.
+          if (screen === "laptop") {
+            await expect(page.locator("#lesson")).toBeInViewport({ ratio: 0.99 });
+          }
           if (step === count - 1 && screen === "laptop") await expectDetails(page);
           expect(caption + scene).not.toMatch(/undefined|NaN|raise ?version/i);
           const isReason = kind === "rule" && step === count;
@@ -104,6 +107,32 @@ test("steps accept their own run, and reject that of another lesson", async ({ s
   expect(supported).toEqual(["election"]);
 });
 
+test("a step that draws a cut or a repair announces it", async ({ site, viewer }) => {
+  await viewer.open(`${site}tour.html`);
+  const captions = await viewer.run(async (site) => {
+    const { RunEvent } = await import(`${site}events.js`);
+    const lessons: typeof LESSONS = (await import(`${site}lessons.js`)).LESSONS;
+    const rules: typeof RULES = (await import(`${site}rules.js`)).RULES;
+    const parts = lessons.flatMap(({ runs }) => Object.entries(runs));
+    const captions = [];
+    for (const [run, steps] of parts.concat(rules.map((rule) => [rule.name, rule.steps]))) {
+      const drawnCuts = new Map<string, boolean>();
+      for (const { event, text } of steps(await RunEvent.load(run))) {
+        const running = event.servers(({ power }) => power !== "down");
+        for (const [from, to] of running.flatMap((from) => running.map((to) => [from, to]))) {
+          const isCut = from !== to && event.isCut(from, to);
+          if (isCut !== (drawnCuts.get(from + to) ?? false)) captions.push(text);
+          drawnCuts.set(from + to, isCut);
+        }
+      }
+    }
+    return captions;
+  }, site);
+  expect(captions.length).toBeGreaterThan(0);
+  const announcement = /\bcuts?\b|heal|splits|repaired|connected only|fault/;
+  expect([...new Set(captions.filter((text) => !announcement.test(text)))]).toEqual([]);
+});
+
 test("the front page, the buttons and the address lead through the tour", async ({
   site,
   page,
@@ -123,6 +152,8 @@ test("the front page, the buttons and the address lead through the tour", async 
   await expect(page.locator("#entries td.in-memory")).toHaveText("color = blue term 1");
   await page.getByRole("button", { name: "Back" }).click();
   await expect(page.locator("#lesson output")).toContainText("Step 1");
+  await expect(page.getByRole("button", { name: "Back" })).toBeDisabled();
+  await expect(page.getByRole("button", { name: "Back" })).toBeFocused();
 });
 
 test("a saved plan reproduces the lesson's run", async ({ site, viewer, page }) => {

@@ -1,20 +1,19 @@
 //! The run of a lesson's exercise: an idle cluster, whose only requests are the user's puts.
 //!
-//! Like a fault, each put becomes a part of the plan, and the run is replayed with it. A put has
-//! its own client, so that it does not wait for an earlier one.
+//! The page sends all of the user's moves in one command, and they become the run's plan. They may
+//! come from a link, and so are untrusted. A put has its own client, so that it does not wait for
+//! an earlier one.
 
 use std::time::Duration;
 
 use kvraft_base::Instant;
+use serde_json::Value;
 
-use super::calm::SETTINGS;
+use super::{calm::SETTINGS, targets::absent_server};
 use crate::{
-    plan::CLIENT_MAX,
+    plan::{CLIENT_MAX, TimedFault},
     run::{Live, Scenario},
 };
-
-/// Orders a put after all events that have been shown.
-const PUT_DELAY: Duration = Duration::from_nanos(1);
 
 pub(crate) struct Exercise {
     seed: u64,
@@ -24,30 +23,38 @@ pub(crate) struct Exercise {
 }
 
 impl Exercise {
-    /// Creates an exercise with the seed and the number of servers of `scenario`.
-    pub(crate) fn new(scenario: &Scenario) -> Self {
-        Self { seed: scenario.seed, servers: scenario.config.servers, puts: Vec::new() }
-    }
-
-    /// Returns the run at its start, without faults.
-    pub(crate) fn start(&self) -> Result<Live, String> {
-        Live::new(self.scenario()?)
-    }
-
-    /// Returns `live` just after a client has sent the next put to `server`.
-    pub(crate) fn put(&mut self, live: &Live, server: u64) -> Result<Live, String> {
-        if live.ending().is_some() {
-            return Err("the run has ended".to_owned());
+    /// Plays the `moves` of a command up to its time `at`, with the seed and the number of servers
+    /// of `scenario`. A move has a time `at`, and either a `fault` or the server of a `put`.
+    pub(crate) fn play(scenario: &Scenario, command: &Value) -> Result<(Self, Live), String> {
+        let servers = scenario.config.servers;
+        let mut puts = Vec::new();
+        let mut faults = Vec::new();
+        for item in command["moves"].as_array().ok_or("the command needs a list in `moves`")? {
+            let time = time_of(item)?;
+            if let Some(text) = item["fault"].as_str() {
+                faults.push(TimedFault { at: Instant::ZERO + time, fault: text.parse()? });
+                continue;
+            }
+            let server = item["put"].as_u64().ok_or("a move needs a `fault` or a `put`")?;
+            if !(1..=servers).contains(&server) {
+                return Err(format!("there is no server {server}"));
+            }
+            puts.push((time, server));
         }
-        if !(1..=self.servers).contains(&server) {
-            return Err(format!("there is no server {server}"));
-        }
-        if self.puts.len() as u64 >= CLIENT_MAX {
+        if puts.len() as u64 > CLIENT_MAX {
             return Err(format!("a run has at most {CLIENT_MAX} puts"));
         }
-        let time = live.now() + PUT_DELAY;
-        self.puts.push((time, server));
-        self.replay(live, time)
+        puts.sort_by_key(|(time, _)| *time);
+
+        let exercise = Self { seed: scenario.seed, servers, puts };
+        let mut live = Live::with_injected(exercise.scenario()?, faults)?;
+        let planned = live.scenario();
+        let absent = live.done().iter().find_map(|timed| absent_server(&planned, &timed.fault));
+        if let Some(message) = absent {
+            return Err(message);
+        }
+        live.run_until(time_of(command)?, u64::MAX);
+        Ok((exercise, live))
     }
 
     /// Returns `live` at `time`, without the later puts and faults.
@@ -71,17 +78,22 @@ impl Exercise {
     }
 }
 
+fn time_of(item: &Value) -> Result<Duration, String> {
+    let nanos = item["at"].as_u64().ok_or("`at` must be a time in nanoseconds")?;
+    Ok(Duration::from_nanos(nanos))
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::live::calm_scenario;
 
-    const SECOND: Duration = Duration::from_secs(1);
+    const SECOND_NS: u64 = 1_000_000_000;
 
-    fn start() -> (Exercise, Live) {
-        let exercise = Exercise { seed: 7, servers: 3, puts: Vec::new() };
-        let mut live = exercise.start().unwrap();
-        live.run_until(SECOND, u64::MAX);
-        (exercise, live)
+    fn play(moves: &[Value], until_ns: u64) -> Result<(Exercise, Live), String> {
+        Exercise::play(&calm_scenario(7, 3), &json!({ "moves": moves, "at": until_ns }))
     }
 
     fn timeline(live: &Live) -> Vec<(u64, String)> {
@@ -89,33 +101,38 @@ mod tests {
     }
 
     #[test]
-    fn put_keeps_the_past_and_is_undone_by_a_rewind() {
-        let (mut exercise, mut live) = start();
-        live.inject("crash 3".parse().unwrap()).unwrap();
-        live.run_until(SECOND * 2, u64::MAX);
-        let past = timeline(&live);
-        let before_put = live.now();
+    fn move_keeps_the_past_and_is_undone_by_a_rewind() {
+        let crash = json!({ "at": SECOND_NS, "fault": "crash 3" });
+        let put = json!({ "at": 2 * SECOND_NS + 1, "put": 2 });
+        let (_, before_put) = play(std::slice::from_ref(&crash), 2 * SECOND_NS).unwrap();
+        let past = timeline(&before_put);
+        assert!(past.contains(&(SECOND_NS, "Crash".to_owned())));
 
-        live = exercise.put(&live, 2).unwrap();
+        let (mut exercise, mut live) = play(&[crash, put], 3 * SECOND_NS).unwrap();
         let present = timeline(&live);
         assert_eq!(present[..past.len()], past);
-        assert_eq!(present[past.len()].1, "Request");
-        live.run_until(SECOND * 3, u64::MAX);
+        assert_eq!(present[past.len()], (2 * SECOND_NS + 1, "Request".to_owned()));
         assert!(live.recorded().operations[0].answer.starts_with("done"));
 
-        live = exercise.replay(&live, before_put).unwrap();
+        live = exercise.replay(&live, Duration::from_secs(2)).unwrap();
         assert_eq!(timeline(&live), past);
-        live.run_until(SECOND * 3, u64::MAX);
+        live.run_until(Duration::from_secs(3), u64::MAX);
         assert!(live.recorded().operations.is_empty());
-        assert!(exercise.replay(&live, SECOND / 2).unwrap().done().is_empty());
+        assert!(exercise.replay(&live, Duration::from_millis(500)).unwrap().done().is_empty());
     }
 
     #[test]
-    fn invalid_put_is_rejected_and_not_kept() {
-        let (mut exercise, live) = start();
-        assert_eq!(exercise.put(&live, 4).err().unwrap(), "there is no server 4");
-        assert!(exercise.puts.is_empty());
-        exercise.puts = (0..CLIENT_MAX).map(|_| (SECOND, 1)).collect();
-        assert_eq!(exercise.put(&live, 1).err().unwrap(), "a run has at most 64 puts");
+    fn invalid_moves_are_rejected() {
+        for (moves, expected) in [
+            (vec![json!({ "at": 1, "put": 4 })], "there is no server 4"),
+            (vec![json!({ "at": 1, "fault": "crash 4" })], "no server 4"),
+            (vec![json!({ "at": 1, "fault": "crsh 1" })], "crsh"),
+            (vec![json!({ "at": -1, "put": 1 })], "`at` must be a time"),
+            (vec![json!({ "at": 1 })], "a move needs"),
+            (vec![json!({ "at": 1, "put": 1 }); 65], "a run has at most 64 puts"),
+        ] {
+            let error = play(&moves, SECOND_NS).err().expect(expected);
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

@@ -159,15 +159,9 @@ impl Session {
             }
             "exercise" => {
                 self.running = None;
-                let exercise = Exercise::new(&self.live.scenario());
-                self.live = exercise.start()?;
+                let (exercise, live) = Exercise::play(&self.live.scenario(), &command)?;
                 self.exercise = Some(exercise);
-            }
-            "put" => {
-                self.running = None;
-                let server = command["server"].as_u64().ok_or("`server` must be a number")?;
-                let exercise = self.exercise.as_mut().ok_or("only an exercise accepts puts")?;
-                self.live = exercise.put(&self.live, server)?;
+                self.live = live;
             }
             "back" => {
                 self.running = None;
