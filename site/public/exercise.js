@@ -197,7 +197,7 @@ class ExercisePage {
   }
 
   #writeAddress() {
-    const address = formatAddress(lessonName, this.playback.moves, this.playback.time);
+    const address = formatAddress(lessonName, this.playback.moves, this.playback.position);
     history.replaceState(null, "", address);
     rememberAddress(lessonName, address);
   }
@@ -235,8 +235,8 @@ async function start() {
     if (typeof data === "string") page.followViewer(JSON.parse(data));
   });
   try {
-    const { moves, time } = readAddress(parameters);
-    const opened = page.playback.open(moves, time);
+    const { moves, position } = readAddress(parameters);
+    const opened = page.playback.open(moves, position);
     page.animate(performance.now());
     await opened;
   } catch (error) {

@@ -1,6 +1,6 @@
 // The learner's moves in an exercise, as the simulator takes them and as the address holds them.
 //
-// The address is `exercise.html?lesson=NAME&move=SECONDS+TEXT&move=…&at=SECONDS`. It is untrusted.
+// The address is `exercise.html?lesson=NAME&move=SECONDS+TEXT&move=…&step=N`. It is untrusted.
 // The fragment belongs to the viewer.
 
 /** @typedef {import("./types").Move} Move */
@@ -18,7 +18,7 @@ function parseSeconds(text) {
 }
 
 /**
- * Returns the moves of an address in time order, and the moment to show. Throws if it is invalid.
+ * Returns the moves of an address in time order, and the index of its step. Throws if it is invalid.
  * @param {URLSearchParams} parameters
  */
 export function readAddress(parameters) {
@@ -27,15 +27,15 @@ export function readAddress(parameters) {
     return { time: parseSeconds(seconds), text: words.join(" ") };
   });
   if (moves.length > MOVE_COUNT_MAX) throw new Error(`it has more than ${MOVE_COUNT_MAX} moves`);
-  const time = parseSeconds(parameters.get("at") ?? "0");
-  return { moves: moves.toSorted((a, b) => a.time - b.time), time };
+  const position = (parseInt(parameters.get("step") ?? "") || 1) - 1;
+  return { moves: moves.toSorted((a, b) => a.time - b.time), position };
 }
 
-/** @type {(lesson: string, moves?: Move[], time?: number) => string} */
-export function formatAddress(lesson, moves = [], time = 0) {
+/** @type {(lesson: string, moves?: Move[], position?: number) => string} */
+export function formatAddress(lesson, moves = [], position = 0) {
   const parameters = new URLSearchParams({ lesson });
   for (const move of moves) parameters.append("move", `${formatSeconds(move.time)} ${move.text}`);
-  if (moves.length > 0) parameters.set("at", formatSeconds(time));
+  if (moves.length > 0) parameters.set("step", String(position + 1));
   return `exercise.html?${parameters}`;
 }
 

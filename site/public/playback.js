@@ -6,6 +6,7 @@
 //
 // Invariant: time of each move <= `time`, and `step.time` <= `time` <= time of the next step.
 
+import { clamp } from "viewer/base.js";
 import { RunEvent } from "./events.js";
 import { Judge } from "./goals.js";
 import { MOVE_COUNT_MAX, expandMove, followStatus, isPut } from "./moves.js";
@@ -60,6 +61,11 @@ export class Playback {
     return this.#steps[this.#position];
   }
 
+  /** The index of the step on screen. */
+  get position() {
+    return this.#position;
+  }
+
   get earlierSteps() {
     return this.#steps.slice(0, this.#position);
   }
@@ -99,13 +105,14 @@ export class Playback {
   /**
    * Replays the moves of an address, and pauses if more steps follow.
    * @param {Move[]} moves
-   * @param {number} time
+   * @param {number} position The step to show, unless it precedes the last move.
    */
-  open(moves, time) {
+  open(moves, position) {
     return this.#enqueue(async () => {
-      this.time = Math.max(time, ...moves.map((move) => move.time));
+      this.time = moves.at(-1)?.time ?? 0;
       await this.#simulate(moves);
-      this.#showMoment();
+      const first = this.#steps.findIndex((step) => step.time >= this.time);
+      this.#showStep(clamp(position, first, this.#steps.length - 1));
       this.isPaused = !this.isAtRest;
     });
   }

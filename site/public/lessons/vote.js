@@ -26,7 +26,7 @@ export default {
           vote is only in memory, so a power failure now would erase it.`,
       };
       yield {
-        event: answer.expect((it) => it.millisecondsSince(vote) > 1 && !it.leader()),
+        event: answer.expect((it) => it.time > vote.time && !it.leader()),
         arrows: [answer.arrow("vote")],
         notes: { [vote.node]: "vote on disk" },
         text: `After ${answer.millisecondsSince(vote)} ms the vote is on disk, and ${vote.node}

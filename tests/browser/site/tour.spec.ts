@@ -5,6 +5,7 @@ import { readFileSync } from "node:fs";
 import { type Page, expect } from "@playwright/test";
 import { LESSONS } from "../../../site/public/lessons.js";
 import { RULES } from "../../../site/public/rules.js";
+import type { Step } from "../../../site/public/types";
 import { KVRAFT, scratch } from "../fixtures";
 import { SCREENS, test } from "./server";
 import { inspectSlide } from "./slide";
@@ -114,23 +115,23 @@ test("a step that draws a cut or a repair announces it", async ({ site, viewer }
     const lessons: typeof LESSONS = (await import(`${site}lessons.js`)).LESSONS;
     const rules: typeof RULES = (await import(`${site}rules.js`)).RULES;
     const parts = lessons.flatMap(({ runs }) => Object.entries(runs));
-    const captions = [];
+    const announcement = /\bcuts?\b|heal|splits|repaired|connected only|fault/;
+    const unannounced = new Set<string>();
     for (const [run, steps] of parts.concat(rules.map((rule) => [rule.name, rule.steps]))) {
-      const drawnCuts = new Map<string, boolean>();
-      for (const { event, text } of steps(await RunEvent.load(run))) {
+      let announced: Step["event"] = await RunEvent.load(run);
+      for (const { event, text } of steps(announced)) {
+        if (announcement.test(text)) announced = event;
+        // The picture has no links to a crashed server.
         const running = event.servers(({ power }) => power !== "down");
-        for (const [from, to] of running.flatMap((from) => running.map((to) => [from, to]))) {
-          const isCut = from !== to && event.isCut(from, to);
-          if (isCut !== (drawnCuts.get(from + to) ?? false)) captions.push(text);
-          drawnCuts.set(from + to, isCut);
-        }
+        const links = running.flatMap((from) => running.map((to) => [from, to]));
+        const isChanged = ([from, to]: string[]) =>
+          from !== to && event.isCut(from, to) !== announced.isCut(from, to);
+        if (links.some(isChanged)) unannounced.add(text);
       }
     }
-    return captions;
+    return [...unannounced];
   }, site);
-  expect(captions.length).toBeGreaterThan(0);
-  const announcement = /\bcuts?\b|heal|splits|repaired|connected only|fault/;
-  expect([...new Set(captions.filter((text) => !announcement.test(text)))]).toEqual([]);
+  expect(captions).toEqual([]);
 });
 
 test("the front page, the buttons and the address lead through the tour", async ({
