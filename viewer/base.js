@@ -36,7 +36,7 @@ export const formatDate = (ms) => new Date(ms).toISOString().replace("T", " ").r
 
 /** A length of time in the unit that suits it. */
 export function formatSpan(span, clock) {
-  if (clock === "logical") return `${Math.round(span)} steps`;
+  if (clock === "logical") return counted(Math.round(span), "step");
   const units = [["s", 1e9], ["ms", 1e6], ["µs", 1e3], ["ns", 1]];
   const [name, size] = units.find(([, size]) => span >= size) ?? units[3];
   return `${+(span / size).toPrecision(3)} ${name}`;
@@ -44,6 +44,9 @@ export function formatSpan(span, clock) {
 
 /** A number with thin spaces between thousands. */
 export const formatCount = (count) => String(count).replace(/\B(?=(\d{3})+$)/g, "\u202f");
+
+/** A number with its noun, as in "1 client" and "2 clients". */
+export const counted = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 /** An element with attributes, properties that begin with "on", and children. */
 export function make(name, attributes = {}, ...children) {

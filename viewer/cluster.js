@@ -1,7 +1,7 @@
 // Draws the servers at one moment: roles, terms, cut links, and the messages in flight between them.
 
 import { FATE } from "viewer/decode.js";
-import { CLASSES, isOff, roleOf } from "viewer/history.js";
+import { CLASSES, UNKNOWN, isOff, roleAndTerm, roleOf } from "viewer/history.js";
 
 /** @typedef {{ x: number, y: number }} Point */
 
@@ -28,7 +28,7 @@ export function svg(name, attributes, ...children) {
 
 /**
  * Returns a test for whether messages from one node to another are dropped. Recordings describe
- * partitions only as text, which `describe_cut` in the simulator writes.
+ * partitions only as text, which `describe_cuts` in the crate `trace` writes.
  * @param {RunHistory} history
  * @param {number} time
  * @returns {(from: number, to: number) => boolean}
@@ -128,7 +128,7 @@ function server(name, state, { x, y }, hasLabel) {
   return svg(
     "g",
     { class: `server ${role}` },
-    svg("title", {}, `${name}: ${role}, term ${state.term}`),
+    svg("title", {}, `${name}: ${roleAndTerm(state, ", ")}`),
     svg("circle", {
       cx: x,
       cy: y,
@@ -137,8 +137,10 @@ function server(name, state, { x, y }, hasLabel) {
       ...outline,
     }),
     svg("text", id, name.replace("server", "s").slice(-4)),
-    hasLabel ? svg("text", { ...label, y: top, "font-weight": 600 }, role) : "",
-    hasLabel ? svg("text", { ...label, y: top + 12 }, `term ${state.term}`) : "",
+    hasLabel && role !== UNKNOWN ? svg("text", { ...label, y: top, "font-weight": 600 }, role) : "",
+    hasLabel && state.term !== UNKNOWN
+      ? svg("text", { ...label, y: top + 12 }, `term ${state.term}`)
+      : "",
   );
 }
 

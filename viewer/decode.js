@@ -111,7 +111,7 @@ class Decoder {
     const strings = this.strings();
     const run = {
       title, command, version, seed, clock, origin, nodes, truncated, shapes, violations, strings,
-      totals: this.header.totals ?? null,
+      totals: this.header.totals ?? null, explanation: this.header.explanation ?? null,
     };
     this.events(run);
     run.subject = subjects(run);
@@ -235,6 +235,7 @@ class Decoder {
     const outcome = this.bytes("operation.outcome");
     const point = this.plain("operation.point");
     const index = this.difference("operation.index");
+    const order = this.difference("operation.order");
     const keyCount = this.plain("operation.key-count", Uint32Array);
     const key = this.plain("operation.key", Uint32Array);
     let at = 0;
@@ -249,6 +250,7 @@ class Decoder {
       outcome: OUTCOMES[outcome[row]],
       point: after(row, point[row]),
       index: index[row],
+      order: order[row] ? order[row] - 1 : null,
       keys: Array.from(key.subarray(at, (at += keyCount[row])), (one) => strings[one]),
     }));
   }

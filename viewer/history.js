@@ -154,6 +154,11 @@ export const isOff = ({ power }) => power === "down" || power === "paused";
 /** What a server does, in a word. */
 export const roleOf = (state) => (isOff(state) ? state.power : state.role);
 
+/** A server's role and term, without what is unknown. */
+export const roleAndTerm = (state, separator, label = "term ") =>
+  [roleOf(state) === UNKNOWN ? "role unknown" : roleOf(state), state.term === UNKNOWN ? "" : `${label}${state.term}`]
+    .filter(Boolean).join(separator);
+
 /** A name without the middle of a long number. */
 export const shortName = (name) => name.replace(/^(\D*)\d{6,}(\d{4})$/, "$1…$2");
 
@@ -180,6 +185,11 @@ export class History {
     this.run = run;
     this.end = run.count === 0 ? 1 : Math.max(run.at[run.count - 1], 1);
     for (const band of run.bands) this.end = Math.max(this.end, band.to);
+    /** A band that reaches this time has not ended. */
+    this.lastingUntil = this.end;
+    /** Whether the recording looks into the servers. A chaos run sees them only from outside. */
+    this.hasLogs = run.seed !== null
+      || run.changes.kind.some((kind) => kind >= CHANGE.COMMIT && kind <= CHANGE.APPEND);
     this.classOfShape = run.shapes.map((shape) => classOf(plainKind(shape.kind)));
     this.markOfShape = run.shapes.map((shape) => MARKS.get(shape.kind) ?? null);
     this.servers = run.nodes.map((node) => (node.kind === "server" ? new ServerHistory() : null));
@@ -382,6 +392,13 @@ export class History {
     return nodes.flatMap((node) => this.operationsOf[node]).filter(({ from, to }) => (to ?? from) === at);
   }
 
+  /** The operation for which an event of a chaos run stands; undefined for any other event. */
+  operationSentBy(event) {
+    if (this.kind(event) !== "Operation") return undefined;
+    const node = this.run.node[event];
+    return this.operationsOf[node][lowerBound(this.eventsOf[node], event)];
+  }
+
   /** Whether a node is the simulator's own client, which checks every server at the end. */
   isFinalCheck(node) {
     const { nodes, totals } = this.run;
@@ -411,7 +428,7 @@ export class History {
   #initial(node, event) {
     const { clock, seed } = this.run;
     if (seed !== null) return undefined;
-    return clock !== "logical" && this.isHeardOf(node, event) ? undefined : UNKNOWN;
+    return clock !== "logical" && this.hasLogs && this.isHeardOf(node, event) ? undefined : UNKNOWN;
   }
 
   /** Whether a node has done anything up to `event`. */

@@ -1,7 +1,7 @@
 // The address of exactly this view: everything that can be chosen, in the page's fragment.
 
 const NAMES = ["from", "to", "now", "event", "query", "only", "messages", "cone", "hidden", "key", "tab",
-  "table", "theme", "stage", "logs"];
+  "table", "theme", "stage", "operation", "nologs", "omitted"];
 
 /** The fragment of a view. */
 export function write(view) {
@@ -18,15 +18,15 @@ export function write(view) {
 export function read(fragment) {
   const words = new URLSearchParams(fragment.replace(/^#/, ""));
   const view = {};
-  for (const name of ["from", "to", "now", "event", "stage"]) {
+  for (const name of ["from", "to", "now", "event", "stage", "operation"]) {
     const number = Number(words.get(name));
     if (words.has(name) && Number.isFinite(number)) view[name] = number;
   }
-  for (const name of ["query", "hidden", "key", "tab", "theme"]) {
+  for (const name of ["query", "hidden", "key", "tab", "theme", "omitted"]) {
     if (words.has(name)) view[name] = words.get(name);
   }
   if (!Number.isInteger(view.event)) delete view.event;
   if (view.tab in {}) delete view.tab;
-  for (const name of ["only", "messages", "cone", "table"]) view[name] = words.get(name) === "1";
+  for (const name of ["only", "messages", "cone", "table", "nologs"]) view[name] = words.get(name) === "1";
   return view;
 }

@@ -4,10 +4,20 @@
 
 import { byId, formatTime, make } from "viewer/base.js";
 import { decodeBytes } from "viewer/decode.js";
-import { isOff } from "viewer/history.js";
+import { LivePanel } from "viewer/live-panel.js";
 import { tell } from "viewer/words.js";
 
 const SPEEDS = [[0.0001, "1/10 000"], [0.001, "1/1000"], [0.01, "1/100"], [0.1, "1/10"], [1, "1"], [10, "10"]];
+
+/** The buttons of the bar that are disabled while they act, with their fault or command. */
+const BUTTONS = {
+  "#live-crash": "crash leader", "[data-live=startAll]": "restart all", "#live-branch": "back",
+  "#live-save": "plan", "#live-shiviz": "shiviz",
+};
+
+/** The operation of `run` that an earlier recording of it had as `operation`; null if it is gone. */
+export const sameOperation = (run, { text, from }) =>
+  run.operations.find((one) => one.from === from && one.text === text) ?? null;
 
 /** Whether the page was served by a program that still runs. */
 export const isLive = () => document.querySelector("meta[name=kvraft-live]") !== null;
@@ -15,15 +25,20 @@ export const isLive = () => document.querySelector("meta[name=kvraft-live]") !==
 export class Live {
   constructor(app) {
     this.app = app;
-    this.status = { now: 0, running: false, speed: 1, ending: null, error: null, done: [] };
+    this.status = { now: 0, running: false, speed: 1, ending: null, error: null, done: [], homes: {} };
     this.waiting = [];
-    this.chosen = new Set();
+    /** For each command that the user waits for, by its JSON, the function that receives its error. */
+    this.pending = new Map();
+    /** The error of the user's last action. It stays until the next one. */
+    this.error = null;
+    this.panel = new LivePanel(this);
     /** Answers so far: for whoever drives the page. */
     this.answers = 0;
     byId("live-bar").hidden = false;
     byId("tab-live").hidden = false;
     byId("live-speed").replaceChildren(...SPEEDS.map(([value, text]) =>
       make("option", { value, selected: value === this.status.speed }, `${text} × real time`)));
+    this.shownSpeed = this.status.speed;
     byId("live-speed").addEventListener("change", (event) =>
       this.tell({ do: "speed", speed: Number(event.target.value) }));
     this.opened = new Promise((done) => { this.onOpen = done; });
@@ -34,6 +49,9 @@ export class Live {
     this.socket.addEventListener("message", ({ data }) => this.#heard(data));
     this.socket.addEventListener("close", () => {
       this.status = { ...this.status, running: false, ending: "the program has ended" };
+      this.isClosed = true;
+      for (const done of this.pending.values()) done(this.status.ending);
+      this.pending.clear();
       this.show();
     });
   }
@@ -44,8 +62,32 @@ export class Live {
     if (!this.isAsking) this.#next();
   }
 
+  /** Sends the command of a button or form, and resolves to its error or null. */
+  act(command) {
+    if (this.isClosed) return Promise.resolve(this.status.ending);
+    return new Promise((done) => {
+      this.pending.set(JSON.stringify(command), done);
+      this.error = null;
+      this.tell(command);
+      this.show();
+    });
+  }
+
+  isPending(command) { return this.pending.has(JSON.stringify(command)); }
+
+  /** Like `act`, but shows the error in the bar, and ignores a command that is already under way. */
+  async #actOnce(command) {
+    if (!this.isPending(command)) this.report(await this.act(command));
+  }
+
+  report(error) {
+    if (error === null) return;
+    this.error = error;
+    this.show();
+  }
+
   #next() {
-    const command = this.waiting.shift();
+    const command = this.asked = this.waiting.shift();
     this.isAsking = command !== undefined;
     if (this.isAsking) this.socket.send(JSON.stringify(command));
   }
@@ -57,8 +99,14 @@ export class Live {
       if (plan === null && shiviz === null) return;
       this.#save(plan ?? shiviz, plan === null ? "shiviz_output.log" : "live.plan");
     } else {
-      this.app.replaceRun(await decodeBytes(data), this.status.now);
+      const run = await decodeBytes(data);
+      // After a reload, the address may still name an earlier moment of a run that goes on.
+      const isResumed = this.status.running && (this.answers === 0 || this.asked.do === "run");
+      this.app.replaceRun(run, this.status.now, isResumed || this.asked.do === "back");
     }
+    const asked = JSON.stringify(this.asked);
+    this.pending.get(asked)?.(this.status.error);
+    this.pending.delete(asked);
     this.answers += 1;
     this.show();
     this.onOpen();
@@ -79,19 +127,29 @@ export class Live {
   runOrPause() { this.tell({ do: this.status.running ? "pause" : "run" }); }
   step() { this.tell({ do: "step" }); }
   skip() { this.tell({ do: "until", at: Math.round(this.status.now + 1e7) }); }
-  save() { this.tell({ do: "plan" }); }
-  saveLog() { this.tell({ do: "shiviz" }); }
-  fault(text) { this.tell({ do: "fault", text }); }
+  save() { this.#actOnce({ do: "plan" }); }
+  saveLog() { this.#actOnce({ do: "shiviz" }); }
+  fault(text) { this.#actOnce({ do: "fault", text }); }
   crashLeader() { this.fault("crash leader"); }
   startAll() { this.fault("restart all"); }
 
   /** Goes on from the moment that is looked at: what was done after it is undone. */
   branch() {
-    this.tell({ do: "back", at: Math.max(Math.round(this.app.view.now), 0) });
+    this.#actOnce({ do: "back", at: Math.max(Math.round(this.app.view.now), 0) });
+  }
+
+  /** Shows one of the user's requests in the diagram. */
+  choose(operation) {
+    const { app } = this;
+    app.goTime(operation.to ?? operation.from);
+    app.chooseOperation(sameOperation(app.stages[0].run, operation));
   }
 
   show() {
-    const { running, ending, error, now } = this.status;
+    const { running, ending, now, speed } = this.status;
+    const { error } = this;
+    // The menu keeps the user's choice until the program has confirmed it.
+    if (speed !== this.shownSpeed) byId("live-speed").value = String(this.shownSpeed = speed);
     byId("live-run").textContent = running ? "❚❚ Pause" : now === 0 ? "▶ Start the simulation" : "▶ Run";
     byId("live-run").classList.toggle("primary", !running && !ending);
     byId("live-crash").classList.toggle("primary", running && this.status.done.length === 0);
@@ -104,6 +162,12 @@ export class Live {
     byId("live-says").className = error || ending ? "says" : "";
     byId("live-crash").disabled = !this.#servers().some(({ state }) =>
       state.role === "leader" && state.power !== "down");
+    const pending = [...this.pending.keys()].map((text) => JSON.parse(text));
+    for (const [selector, action] of Object.entries(BUTTONS)) {
+      const isActing = pending.some((command) => (command.text ?? command.do) === action);
+      document.querySelector(selector).ariaDisabled = isActing ? "true" : null;
+    }
+    this.panel.show(history, this.#servers());
     this.app.changed("panel");
   }
 
@@ -114,53 +178,5 @@ export class Live {
       nodes.includes(number) && to > this.status.now && text.endsWith("and clients"));
     return run.nodes.flatMap(({ name, kind }, number) =>
       (kind === "server" ? [{ name, isOffline: isOffline(number), state: history.state(number, run.count - 1) }] : []));
-  }
-
-  /** Changes when the panel has something else to say. */
-  key() {
-    const servers = this.#servers().map(({ name, isOffline, state: { role, term, power } }) =>
-      `${name} ${role} ${term} ${power} ${isOffline}`);
-    return `${servers.join(";")}|${this.status.done.join(";")}`;
-  }
-
-  /** The panel: every server with what can be done to it, and what was done. */
-  panel() {
-    const act = (text, fault, { title = fault, disabled = false } = {}) => make("button", {
-      type: "button", title, disabled, "data-fault": fault, onclick: () => this.fault(fault) }, text);
-    const rows = this.#servers().map(({ name, isOffline, state }) => {
-      const id = name.replace(/^\D+/, "");
-      const isDown = state.power === "down";
-      const box = make("input", { type: "checkbox", "aria-label": `${name} on one side`,
-        checked: this.chosen.has(id),
-        onchange: (event) => this.chosen[event.target.checked ? "add" : "delete"](id) });
-      const how = isOff(state) ? state.power : `${state.role}, term ${state.term}`;
-      return make("fieldset", { class: "server" },
-        make("legend", {}, make("label", {}, box, ` ${name} · ${how}`)),
-        isDown ? act("Restart", `restart ${id}`) : act("Crash", `crash ${id}`),
-        state.power === "paused" ? act("Resume", `resume ${id}`)
-          : act("Pause", `pause ${id}`, { disabled: isDown }),
-        act("Isolate", `partition isolate ${id}`, { title: "cut its links to the other servers" }),
-        isOffline ? act("Reconnect", `reconnect ${id}`)
-          : act("Disconnect", `disconnect ${id}`, { title: "cut its links to servers and clients" }));
-    });
-    const split = make("button", { type: "button", id: "live-split", onclick: () => {
-      if (this.chosen.size > 0) this.fault(`partition split ${[...this.chosen].join(",")}`);
-      else split.textContent = "Select, then partition";
-    } }, "Partition selected");
-    const line = make("input", { type: "text", id: "live-line", spellcheck: "false",
-      placeholder: "Other fault, such as: block s1 s2", "aria-label": "fault to inject" });
-    const form = make("form", { class: "links", onsubmit: (event) => {
-      event.preventDefault();
-      this.fault(line.value);
-    } }, line, make("button", {}, "Inject"));
-    const done = this.status.done.map((text) => make("li", {}, make("code", {}, text)));
-    return [
-      make("p", { class: "hint" }, "Isolate cuts a server's links to its peers, until you heal them. "
-        + "Disconnect also cuts off its clients, until you reconnect it."),
-      make("p", { class: "links" }, split, act("Heal partitions", "heal")), ...rows, form,
-      make("h2", {}, "Injected faults"),
-      done.length ? make("ol", { class: "done" }, ...done)
-        : make("p", { class: "hint" }, "None yet. Each fault becomes a line of the plan."),
-    ];
   }
 }

@@ -1,6 +1,6 @@
 // The viewer: puts a page's runs on the stage and connects what is clicked and typed to what is shown.
 
-import { byId, clamp, formatCount, formatDate, formatTime, lowerBound, make } from "viewer/base.js";
+import { byId, clamp, counted, formatCount, formatDate, formatTime, lowerBound, make } from "viewer/base.js";
 import { drawCluster } from "viewer/cluster.js";
 import { align } from "viewer/compare.js";
 import { coneOf } from "viewer/cone.js";
@@ -11,7 +11,7 @@ import { helpList, listen } from "viewer/keys.js";
 import { layout } from "viewer/layout.js";
 import { legend } from "viewer/legend.js";
 import { read, write } from "viewer/link.js";
-import { Live, isLive } from "viewer/live.js";
+import { Live, isLive, sameOperation } from "viewer/live.js";
 import { Minimap } from "viewer/minimap.js";
 import { momentsPanel, neighbour } from "viewer/moments.js";
 import { opening, reachBefore } from "viewer/opening.js";
@@ -75,9 +75,9 @@ export class App {
   }
 
   setRuns(runs) {
+    this.stages = runs.map((run) => new Stage(run));
     this.partingAt = null;
     this.violationAt = undefined;
-    this.stages = runs.map((run) => new Stage(run));
     this.active = 0;
     if (this.stages.length === 2) this.partingAt = align(this.stages);
     byId("diagrams").replaceChildren(...this.stages.map((stage) => stage.element));
@@ -111,15 +111,18 @@ export class App {
     this.goTime(part.now);
   }
 
-  /** The run has gone on, or went back: the view goes with its end if that was in view. */
-  replaceRun(run, now) {
+  /** The run has gone on, or went back: the view goes with its end if that was in view, or if `isForced`. */
+  replaceRun(run, now, isForced) {
     const [stage] = this.stages;
     const { view } = this;
     const wasEnd = this.end;
-    const isFollowed = !view.isSelected && (wasEnd <= view.to || view.now >= wasEnd);
+    if (isForced) view.operation = null;
+    const isFollowed = isForced || (!view.isSelected && !view.operation && (wasEnd <= view.to || view.now >= wasEnd));
+    view.operation &&= sameOperation(run, view.operation);
     stage.run = run;
     stage.history = new History(run);
     stage.history.end = Math.max(now, 1);
+    stage.history.lastingUntil = now + 1;
     stage.found = find(stage.history, view.query);
     stage.minimap.key = null;
     const isNewLayout = stage.painter.layout?.lanes.length !== run.nodes.length - view.hidden.size;
@@ -151,12 +154,15 @@ export class App {
     view.key = link.key ?? "";
     view.tab = link.tab ?? view.tab;
     view.table = link.table;
+    view.logs = !link.nologs;
+    view.hiddenMoments = new Set((link.omitted ?? "").split(",").filter(Boolean));
     if (link.stage !== undefined && this.stages[link.stage]) this.active = link.stage;
     this.search(link.query ?? "");
     byId("search").value = view.query;
     byId("only").checked = view.only;
     if (link.event !== undefined && link.event < this.stage.run.count) this.go(link.event, false);
     else if (link.now !== undefined) this.goTime(link.now);
+    view.operation = this.stage.run.operations[link.operation] ?? view.operation;
     view.cone = link.cone;
     this.#refreshCauses();
     if (link.from !== undefined && link.to > link.from) this.show(link.from, link.to);
@@ -234,13 +240,18 @@ export class App {
     const title = this.stages.map((stage) => stage.run.title).join("  ·  against  ·  ");
     byId("title").textContent = title;
     document.title = `${title} · kvraft`;
+    const countOf = (kind) => run.nodes.filter((node) => node.kind === kind).length;
+    const clientCount = run.totals?.clients ?? countOf("client");
     byId("about").replaceChildren(
       run.origin ? `from ${formatDate(run.origin)} · ` : "",
-      `${run.nodes.filter((node) => node.kind === "server").length} servers, `,
-      `${run.totals?.clients ?? run.nodes.filter((node) => node.kind === "client").length} clients, `,
-      `${formatCount(run.totals?.events ?? run.count)} events, ${CLOCKS[run.clock]}`,
+      `${counted(countOf("server"), "server")}, `,
+      clientCount > 0 ? `${counted(clientCount, "client")}, ` : "",
+      `${counted(run.count, "recorded event")}, ${CLOCKS[run.clock]}`,
       ...(run.command ? [" · ", make("code", { title: "makes this run again" }, run.command)] : []),
       run.version ? ` · ${run.version}` : "");
+    byId("explanation").hidden = !run.explanation;
+    byId("explanation").textContent = run.explanation;
+    byId("close-other").hidden = this.stages.length < 2;
     const truncated = this.stages.map((stage) => stage.run.truncated).filter(Boolean);
     byId("truncated").hidden = truncated.length === 0;
     byId("truncated").textContent = `This recording is not whole: ${truncated.join("; ")}.`;
@@ -283,6 +294,7 @@ export class App {
     byId("table-host").hidden = !view.table;
     byId("diagrams").hidden = view.table;
     byId("diagrams").style.display = view.table ? "none" : "";
+    byId("logs-host").hidden = !this.stages.some((stage) => stage.history.hasLogs);
     byId("logs-host").classList.toggle("closed", !view.logs);
     byId("logs-toggle").textContent = view.logs ? "hide" : "show";
     for (const name of ["moments", "event", "key", "filter", "live"]) {
@@ -339,19 +351,22 @@ export class App {
     const goTime = (time) => this.goTime(time - stage.offset);
     const choose = (key) => this.chooseKey(key);
     const parts = {
-      moments: () => momentsPanel(stage, { now: view.now + stage.offset, chosen: this.moment, hidden: view.hiddenMoments },
+      moments: () => momentsPanel(stage, { now: view.now + stage.offset, chosen: this.moment, hidden: view.hiddenMoments, isLive: isLive() },
         (moment) => this.goMoment(moment), (group) => this.toggleMoments(group)),
       event: () => (view.operation
         ? operationPanel(stage, view.operation, { go, goTime, choose }) : eventPanel(stage, view.isSelected, go, choose)),
       key: () => keyPanel(stage, view.key, choose, goTime, (operation) => this.chooseOperation(operation, false)),
       filter: () => this.#filterPanel(),
-      live: () => this.live?.panel() ?? [],
+      live: () => (this.live ? [this.live.panel.element] : []),
     };
-    // A button that is made anew between press and release is not clicked.
-    const { dataset } = byId("panel");
-    const key = view.tab === "live" && this.live ? this.live.key() : "";
-    if (key !== "" && dataset.key === key) return;
-    dataset.key = key;
+    const panel = byId("panel");
+    // The live panel updates itself, and would lose the focus if it were inserted again.
+    if (view.tab === "live" && this.live?.panel.element.isConnected) return;
+    // A button that is made anew between press and release is not clicked, and a menu closes.
+    const key = `${view.tab} ${view.key}`;
+    const isInUse = panel.matches(":active") || panel.querySelector("select:focus") !== null;
+    if (this.live?.status.running && isInUse && panel.dataset.key === key) return;
+    panel.dataset.key = key;
     const extra = view.tab === "event" ? this.#verdictParts() : [];
     byId("panel").replaceChildren(...extra, ...(parts[view.tab] ?? parts.event)());
     const current = { moments: "[aria-current]", key: "tr.now" }[view.tab];
@@ -405,6 +420,8 @@ export class App {
       query: view.query, only: view.only, messages: view.messages, cone: view.cone,
       hidden: [...view.hidden].join(","), key: view.key, tab: view.tab, table: view.table,
       theme: this.themeName, stage: this.active === 0 ? "" : this.active,
+      operation: view.operation && this.stage.run.operations.indexOf(view.operation),
+      nologs: !view.logs, omitted: [...view.hiddenMoments].join(","),
     };
     this.written = write(link) + (globalThis.linkSuffix?.() ?? "");
     history.replaceState(null, "", this.written);
@@ -416,7 +433,7 @@ export class App {
   go(event, isShown = true) {
     const { stage, view } = this;
     if (event < 0 || event >= stage.run.count) return;
-    view.operation = null;
+    view.operation = stage.history.operationSentBy(event) ?? null;
     view.isSelected = true;
     view.logsBack = 0;
     view.now = stage.run.at[event] - stage.offset;
@@ -698,7 +715,6 @@ export class App {
   liveRun() { this.live?.runOrPause(); }
   liveStep() { this.live?.step(); }
   liveSkip() { this.live?.skip(); }
-  liveBranch() { this.live?.branch(); }
   liveSave() { this.live?.save(); }
 
   chooseKey(key) {
@@ -744,6 +760,7 @@ export class App {
   otherRun() {
     if (this.stages.length < 2) return;
     this.active = 1 - this.active;
+    this.view.operation = null;
     this.changed("view", "moment", "panel", "chrome");
   }
 
@@ -801,13 +818,22 @@ export class App {
 
   /** Compares with the run in another page. */
   async compareWith(file) {
-    const page = new DOMParser().parseFromString(await file.text(), "text/html");
-    const data = page.querySelector("script[type='application/x-kvraft-run']");
-    if (!data) {
-      this.#say("That file has no run in it.");
-      return;
+    try {
+      const page = new DOMParser().parseFromString(await file.text(), "text/html");
+      const data = page.querySelector("script[type='application/x-kvraft-run']");
+      if (!data) throw new Error("that file has no run in it");
+      this.#showRuns([this.stages[0].run, await decodeRun(data)]);
+      this.closeNotice();
+    } catch (error) {
+      showNotice(`Cannot compare with ${file.name}: ${error.message}. Choose a page that --html has written.`);
     }
-    this.setRuns([this.stages[0].run, await decodeText(data.textContent)]);
+  }
+
+  closeOther() { this.#showRuns([this.stages[0].run]); }
+  closeNotice() { showNotice(null); }
+
+  #showRuns(runs) {
+    this.setRuns(runs);
     this.search(this.view.query);
     this.changed("view", "moment", "panel", "chrome");
   }
@@ -819,7 +845,9 @@ export class App {
       button.addEventListener("click", () => this[button.dataset.action]());
     }
     for (const button of document.querySelectorAll("[data-live]")) {
-      button.addEventListener("click", () => this.live[button.dataset.live]());
+      // A double click must not crash two leaders.
+      const isRepeatable = /^(step|skip|runOrPause)$/.test(button.dataset.live);
+      button.addEventListener("click", ({ detail }) => (isRepeatable || detail <= 1) && this.live[button.dataset.live]());
     }
     byId("verdict").addEventListener("click", () => this.verdict());
     byId("search-form").addEventListener("submit", (event) => {
@@ -835,7 +863,11 @@ export class App {
     byId("scrub").addEventListener("input", (event) => {
       this.goTime(this.begin + (Number(event.target.value) / 10000) * (this.end - this.begin));
     });
-    byId("file").addEventListener("change", (event) => this.compareWith(event.target.files[0]));
+    byId("file").addEventListener("change", async ({ target }) => {
+      if (target.files.length > 0) await this.compareWith(target.files[0]);
+      // Otherwise the same file could not be chosen again.
+      target.value = "";
+    });
     document.addEventListener("dragover", (event) => event.preventDefault());
     document.addEventListener("drop", (event) => {
       event.preventDefault();
@@ -850,6 +882,17 @@ export class App {
     }).observe(byId("diagrams"));
   }
 }
+
+/** Shows an error until it is closed; null hides it. */
+function showNotice(text) {
+  byId("notice").hidden = text === null;
+  byId("notice").firstElementChild.textContent = text;
+}
+
+/** The run in a page's data element. Browsers report damage as a failed fetch or bad base64. */
+const decodeRun = (element) => decodeText(element.textContent).catch((cause) => {
+  throw new Error("the recorded run is damaged, or of another version", { cause });
+});
 
 /** Scrolls the diagram down until the lanes of these nodes are visible. */
 function showLanes({ painter, scroll }, nodes) {
@@ -870,7 +913,10 @@ function keepInSight(panel, row) {
 async function start() {
   const began = performance.now();
   const data = [...document.querySelectorAll("script[type='application/x-kvraft-run']")];
-  const runs = await Promise.all(data.map((element) => decodeText(element.textContent)));
+  const runs = await Promise.all(data.map(decodeRun)).catch((error) => {
+    showNotice(`This page cannot be shown: ${error.message}. Write the page again.`);
+    throw error;
+  });
   for (const element of data) element.textContent = "";
   const app = new App(runs.slice(0, 2));
   await new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)));

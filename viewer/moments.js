@@ -1,16 +1,21 @@
 // What happened in a run, in the few lines that a person would tell it in: broken rules, elections,
 // crashes, partitions. The verdict leads to this list, and two keys go from one to the next.
 
-import { formatCount, formatSpan, formatTime, make, upperBound } from "viewer/base.js";
+import { counted, formatCount, formatSpan, formatTime, make, upperBound } from "viewer/base.js";
 import { fieldOf } from "viewer/decode.js";
+import { withResult } from "viewer/operations.js";
 import { failureName } from "viewer/rules.js";
 
 /** Kinds of moments, in the order of their buttons, and what one of them is called. */
 const GROUPS = {
   "broken rules": "broken rule", elections: "election", "lost majorities": "lost majority",
   crashes: "crash", restarts: "restart", pauses: "pause", partitions: "partition",
+  "clock faults": "clock fault", "disk faults": "disk fault", "injected faults": "injected fault",
   "cut logs": "cut log", "member changes": "member change", operations: "operation",
 };
+
+/** The group of each kind of band that is a moment. */
+const OF_BANDS = { pause: "pauses", partition: "partitions", clock: "clock faults", disk: "disk faults" };
 
 /** Up to so many operations are moments: such a plan was written to see its answers. */
 const OPERATIONS_MAX = 20;
@@ -39,18 +44,22 @@ const OF_EVENTS = {
 export function momentsOf(history) {
   const { run } = history;
   const moments = [];
-  const lasts = downTimes(run);
+  const lasts = downTimes(history);
   const changes = new Set();
   const started = new Set();
   for (const event of history.marks) {
     const kind = history.kind(event);
+    // Most faults of a chaos run hit requests, so no band or other event shows them.
+    if (kind === "Fault" && !history.hasLogs) {
+      moments.push({ at: run.at[event], event, group: "injected faults", who: "injected", what: fieldOf(run, event, "what") });
+    }
     if (!Object.hasOwn(OF_EVENTS, kind)) continue;
     const [group, say] = OF_EVENTS[kind];
     const [at, node] = [run.at[event], run.node[event]];
-    // Every server starts once; and where it is known how long it was down, that says it all.
+    // Every server starts once, unless it was running when the recording began.
     const isFirst = !started.has(node);
-    if (/Start$/.test(kind)) started.add(node);
-    if (/Start$/.test(kind) && (isFirst || lasts.size > 0)) continue;
+    if (/Start$/.test(kind) || group === "crashes") started.add(node);
+    if (/Start$/.test(kind) && isFirst) continue;
     if (group === "member changes") {
       const index = fieldOf(run, event, "index");
       if (changes.has(index)) continue;
@@ -60,7 +69,7 @@ export function momentsOf(history) {
       continue;
     }
     const down = lasts.get(`${node} ${at}`);
-    const what = say(run, event) + (down === undefined ? "" : `, down for ${formatSpan(down, run.clock)}`);
+    const what = say(run, event) + (down === undefined ? "" : `, down ${down}`);
     moments.push({ at, event, group, who: history.name(node), what });
   }
   moments.push(...ofBands(history));
@@ -73,36 +82,41 @@ export function momentsOf(history) {
   return moments.sort((left, right) => left.at - right.at);
 }
 
+/** How long a band lasted, in words. The length of one that has not ended is unknown. */
+const lengthOf = ({ run, lastingUntil }, { from, to }) =>
+  (to >= lastingUntil ? "from then on" : `for ${formatSpan(to - from, run.clock)}`);
+
 /** How long each crash lasted, by node and time. */
-function downTimes(run) {
-  const bands = run.bands.filter((band) => band.kind === "crash");
-  return new Map(bands.map((band) => [`${band.nodes[0]} ${band.from}`, band.to - band.from]));
+function downTimes(history) {
+  const bands = history.run.bands.filter((band) => band.kind === "crash");
+  return new Map(bands.map((band) => [`${band.nodes[0]} ${band.from}`, lengthOf(history, band)]));
 }
 
-/** Pauses and partitions: what hits several servers alike is one. */
+/** Pauses, partitions, and faults of clocks and disks: what hits several servers alike is one. */
 function ofBands(history) {
   const { run } = history;
   const moments = new Map();
   for (const { kind, nodes, from, to, text } of run.bands) {
-    if ((kind !== "pause" && kind !== "partition") || from === to) continue;
+    if (!OF_BANDS[kind] || from === to) continue;
     const key = `${from} ${to} ${text}`;
     const names = moments.get(key)?.names ?? new Set();
     for (const node of nodes) names.add(history.name(node));
-    moments.set(key, { group: `${kind}s`, names, from, to, text });
+    moments.set(key, { group: OF_BANDS[kind], names, from, to, text });
   }
   return [...moments.values()].map(({ group, names, from, to, text }) => {
-    const [is, does] = names.size === 1 ? ["is", "does"] : ["are", "do"];
-    const what = text.replace(/^(cut|paused)/, `${is} $1`).replace("does", does);
+    const [is, has, receives] = names.size === 1 ? ["is", "has", "receives"] : ["are", "have", "receive"];
+    const what = / faults$/.test(group) ? `${has} a ${GROUPS[group]}: ${text}`
+      : text.replace(/^(cut|paused)/, `${is} $1`).replace("receives", receives);
     return {
       at: from, event: -1, group, who: [...names].join(", "),
-      what: `${what}, for ${formatSpan(to - from, run.clock)}`,
+      what: `${what}, ${lengthOf(history, { from, to })}`,
     };
   });
 }
 
 const ofOperations = (history) => history.run.operations.map((operation) => {
-  const { client, from, text, outcome, answer } = operation;
-  const what = [text, outcome === "ok" ? answer : outcome].filter(Boolean).join(": ");
+  const { client, from } = operation;
+  const what = withResult(operation);
   return { at: from, event: -1, group: "operations", who: history.name(client), what, operation };
 });
 
@@ -126,7 +140,7 @@ export function neighbour(moments, time, chosen, isForward) {
  * The panel. `chosen` is the moment that was gone to last, `hidden` has the groups that are left out;
  * `go` leads to a moment, `toggle` shows or hides a group.
  */
-export function momentsPanel(stage, { now, chosen, hidden }, go, toggle) {
+export function momentsPanel(stage, { now, chosen, hidden, isLive }, go, toggle) {
   const { run, history } = stage;
   const shown = history.moments.filter((moment) => !hidden.has(moment.group));
   const place = placeAt(shown, now, chosen);
@@ -134,17 +148,20 @@ export function momentsPanel(stage, { now, chosen, hidden }, go, toggle) {
   const rows = shown.slice(from, from + ROWS).map((moment, number) =>
     row(run, moment, from + number === place, go));
   const more = (count, text) =>
-    (count > 0 ? make("p", { class: "hint" }, `${formatCount(count)} ${text}`) : null);
+    (count > 0 ? make("p", { class: "hint" }, counted(count, text)) : null);
   const parts = [
     make("div", { class: "head" }, make("h2", {}, "What happened"),
       groupButtons(history.moments, hidden, toggle)),
-    more(from, "earlier moments"),
+    more(from, "earlier moment"),
     rows.length > 0 ? make("ol", { class: "moments" }, ...rows)
       : make("p", { class: "hint" }, "Nothing of this kind."),
-    more(shown.length - from - rows.length, "later moments"),
+    more(shown.length - from - rows.length, "later moment"),
   ];
   if (run.command) {
     parts.push(make("p", { class: "hint" }, "To run it again: ", make("code", {}, run.command)));
+  } else if (isLive) {
+    parts.push(make("p", { class: "hint" }, "To run it again with your faults and requests, click “Save plan”, and run ",
+      make("code", {}, "kvraft sim --plan live.plan")));
   }
   return parts.filter(Boolean);
 }

@@ -6,9 +6,11 @@
 import { Arrows, arrowHead } from "viewer/arrows.js";
 import { formatSpan, formatTime, lowerBound, upperBound } from "viewer/base.js";
 import { BANDS, POWER, ROLE, isReceive, isSend } from "viewer/decode.js";
-import { CLASSES, isOff, roleOf } from "viewer/history.js";
+import { explainFault } from "viewer/faults.js";
+import { CLASSES, isOff, roleAndTerm } from "viewer/history.js";
+import { LabelRow, fitName } from "viewer/labels.js";
 import { AXIS, layout } from "viewer/layout.js";
-import { withResult } from "viewer/panels.js";
+import { withResult } from "viewer/operations.js";
 import { Pixels } from "viewer/pixels.js";
 import { failureName } from "viewer/rules.js";
 
@@ -76,6 +78,7 @@ export class Painter {
     this.span = { from: view.from + offset, to: view.to + offset };
     this.scale = (this.width - this.gutter) / (view.to - view.from);
     this.arrows.count = 0;
+    this.involved = new Set(this.stage.run.violations.flatMap((one) => this.stage.history.involvedIn(one)));
     // Whoever looks for messages, or for what led to an event, wants all of them.
     const isAsked = (this.stage.found && view.only) || (this.stage.cone && view.cone);
     this.amount = view.messages || isAsked ? "all" : "few";
@@ -117,7 +120,7 @@ export class Painter {
     const { context, theme } = this;
     for (const lane of this.lanes) {
       context.fillStyle = lane.place % 2 ? theme.paper : theme.lane;
-      context.fillRect(0, lane.top, this.width, lane.height);
+      context.fillRect(0, lane.top - lane.caption, this.width, lane.height + lane.caption);
     }
     context.strokeStyle = theme.line;
     context.lineWidth = 1;
@@ -402,6 +405,8 @@ export class Painter {
     }
     const key = this.view.key;
     let painted = -1;
+    // The requests of a real program can overlap. Only one of them is labelled then.
+    this.labelled = -Infinity;
     context.font = `11px ${theme.font}`;
     context.textBaseline = "middle";
     for (let place = first; place < last; place++) {
@@ -459,7 +464,8 @@ export class Painter {
       context.strokeRect(x1 + 0.5, top + 0.5, x2 - x1 - 1, height - 1);
       if (isDashed) context.setLineDash([]);
     }
-    if (x2 - x1 > 36) {
+    if (x2 - x1 > 36 && x1 >= this.labelled && !this.involved.has(operation)) {
+      this.labelled = x1 + Math.min(this.#widthOf(operation.text) + 10, x2 - x1 - 1);
       this.#text(operation.text, Math.max(x1, this.gutter) + 6, lane.middle, x2 - x1 - 14, theme.ink);
     }
     if (operation.point !== null && x2 - x1 > 5) {
@@ -688,7 +694,7 @@ export class Painter {
       if (lane.kind !== "world" || x < (labelled.get(lane) ?? -Infinity)) continue;
       const next = place + 1 < last ? this.x(history.markTimes.times[place + 1]) : this.width;
       const what = run.fields[run.shape[event]]?.[0]?.[run.row[event]];
-      const text = run.strings[what] ?? run.shapes[run.shape[event]].kind;
+      const text = explainFault(run.strings[what] ?? run.shapes[run.shape[event]].kind);
       if (next - x > 50) {
         context.textBaseline = "middle";
         this.#text(text, x + 7, lane.middle, next - x - 12, theme.soft);
@@ -859,8 +865,9 @@ export class Painter {
   #violations() {
     const { run } = this.stage;
     const { context, theme } = this;
+    for (const lane of this.lanes) this.#involved(lane);
+    const row = new LabelRow(this.gutter, this.width);
     for (const violation of run.violations) {
-      for (const operation of this.stage.history.involvedIn(violation)) this.#involved(operation);
       const x = this.x(violation.at);
       if (x < this.gutter - 200 || x > this.width + 2) continue;
       context.strokeStyle = context.fillStyle = theme.violation;
@@ -872,11 +879,11 @@ export class Painter {
       context.font = `600 12px ${theme.font}`;
       context.textBaseline = "middle";
       const text = failureName(violation.check);
-      const width = context.measureText(text).width + 14;
-      const left = x + width > this.width ? x - width : x;
-      context.fillRect(left, this.top + 2, width, 20);
-      context.fillStyle = theme.paper;
-      context.fillText(text, left + 7, this.top + 12.5);
+      const label = row.place(x, this.#widthOf(text) + 14);
+      if (label) {
+        context.fillRect(label.left, this.top + 2, label.right - label.left, 20);
+        this.#text(text, label.left + 7, this.top + 12.5, label.right - label.left - 13, theme.paper);
+      }
       const lane = this.layout.byNode.get(violation.nodes[0]);
       if (lane && !violation.operations?.length) {
         context.beginPath();
@@ -887,32 +894,34 @@ export class Painter {
     }
   }
 
-  /** Frames and labels an operation that demonstrates a violation, however short it is. */
-  #involved(operation) {
+  /** Frames and labels a lane's operations that demonstrate a violation, however short they are. */
+  #involved(lane) {
     const { context, theme } = this;
-    const lane = this.layout.byNode.get(operation.client);
-    const x1 = this.x(operation.from) - 5;
-    const x2 = this.x(operation.to ?? this.stage.history.end) + 5;
-    if (!lane || x2 < this.gutter || x1 > this.width) return;
+    const row = new LabelRow(this.gutter, this.width);
+    const frames = [...this.involved].filter(({ client }) => client === lane.node).map((operation) => ({
+      text: withResult(operation),
+      left: this.x(operation.from) - 5,
+      right: this.x(operation.to ?? this.stage.history.end) + 5,
+    })).filter(({ left, right }) => right >= this.gutter && left <= this.width);
     context.strokeStyle = context.fillStyle = theme.violation;
     context.lineWidth = 2;
-    context.strokeRect(x1, lane.top + 3, x2 - x1, lane.height - 6);
-    context.globalAlpha = 0.3;
-    context.fillRect(x1, lane.top + 3, x2 - x1, lane.height - 6);
-    context.globalAlpha = 1;
+    for (const frame of frames) {
+      context.strokeRect(frame.left, lane.top + 3, frame.right - frame.left, lane.height - 6);
+      context.globalAlpha = 0.3;
+      context.fillRect(frame.left, lane.top + 3, frame.right - frame.left, lane.height - 6);
+      context.globalAlpha = 1;
+    }
     context.font = `600 12px ${theme.font}`;
     context.textBaseline = "middle";
-    const text = withResult(operation);
-    const wanted = this.#widthOf(text) + 12;
-    const [before, after] = [x1 - this.gutter, this.width - x2];
-    const isBefore = before >= wanted || before > after;
-    const width = Math.min(wanted, isBefore ? before : after);
-    if (width < 40) return;
-    const left = isBefore ? x1 - width : x2;
-    // A coloured box would look like a long operation.
-    context.fillStyle = lane.place % 2 ? theme.paper : theme.lane;
-    context.fillRect(left + 2, lane.middle - 8, width - 4, 16);
-    this.#text(text, left + 6, lane.middle + 0.5, width - 11, theme.violation);
+    // The last operation is the offending one, so its label gets the space first.
+    for (const frame of frames.toReversed()) {
+      const label = row.place(Math.max(frame.left, this.gutter), this.#widthOf(frame.text) + 12);
+      if (!label) continue;
+      const [width, middle] = [label.right - label.left, lane.top - lane.caption / 2 + 2];
+      context.fillStyle = lane.place % 2 ? theme.paper : theme.lane;
+      context.fillRect(label.left, middle - 7, width - 8, 14);
+      this.#text(frame.text, label.left + 1, middle + 0.5, width - 11, theme.violation);
+    }
   }
 
   #labels() {
@@ -930,7 +939,8 @@ export class Painter {
       const isTall = lane.height > 34;
       context.font = `600 12px ${theme.font}`;
       context.fillStyle = theme.ink;
-      context.fillText(history.name(lane.node), left, isTall ? lane.middle - 8 : lane.middle);
+      const name = fitName(history.name(lane.node), this.gutter - left - 2, (text) => this.#widthOf(text));
+      context.fillText(name, left, isTall ? lane.middle - 8 : lane.middle);
       if (history.isFinalCheck(lane.node) && this.gutter > 100) {
         const x = left + this.#widthOf(history.name(lane.node)) + 6;
         context.font = `11px ${theme.font}`;
@@ -941,8 +951,8 @@ export class Painter {
       context.font = `11px ${theme.font}`;
       context.fillStyle = isOff(state) ? theme.fault
         : state.role === "leader" ? theme.leader : theme.soft;
-      const term = this.gutter > 100 ? `term ${state.term}` : state.term;
-      const text = history.isHeardOf(lane.node, shown) ? `${roleOf(state)} · ${term}` : "not there yet";
+      const text = history.isHeardOf(lane.node, shown)
+        ? roleAndTerm(state, " · ", this.gutter > 100 ? "term " : "") : "not there yet";
       context.fillText(text, left, lane.middle + 8);
     }
     context.font = `11px ${theme.font}`;

@@ -1,8 +1,9 @@
 // What is known of a moment: the selected event, every server's state and log, a key's history.
 
-import { formatCount, formatSpan, formatTime, lowerBound, make } from "viewer/base.js";
+import { counted, formatCount, formatSpan, formatTime, lowerBound, make } from "viewer/base.js";
 import { CHANGE, FATE, fieldsOf, isReceive, isSend } from "viewer/decode.js";
-import { UNKNOWN, isOff, roleOf } from "viewer/history.js";
+import { UNKNOWN, isOff, roleAndTerm } from "viewer/history.js";
+import { operationTables, resultOf, withResult } from "viewer/operations.js";
 import { RULES, failureName } from "viewer/rules.js";
 import { messagesOf, votesOf } from "viewer/story.js";
 import { FIELDS, purposeOf, tell } from "viewer/words.js";
@@ -58,17 +59,14 @@ export function eventPanel(stage, isSelected, go, choose) {
 const hint = (text) => make("p", { class: "hint" }, text);
 
 /** A broken rule: how it was broken, and what it demands. */
-export function violationPart({ check, text, summary }) {
+export function violationPart({ check, text, summary, operations }) {
   const rule = Object.keys(RULES).find((name) => text.startsWith(`${name}: `)) ?? check;
   return make("div", { class: "violation" },
     make("strong", {}, failureName(check)), make("p", {}, summary ?? text),
-    hint(`Rule “${rule}”${RULES[rule] ? `: ${RULES[rule]}` : ""}`),
-    summary ? make("details", {}, make("summary", { class: "hint" }, "Full report"), hint(text)) : null);
+    RULES[rule] ? hint(`Rule “${rule}”: ${RULES[rule]}`) : null,
+    // Without a rule or operations, the report is the only explanation.
+    summary ? make("details", { open: !RULES[rule] && !operations?.length }, make("summary", { class: "hint" }, "Full report"), hint(text)) : null);
 }
-
-/** An operation and its result, as in "get a: a=1". */
-export const withResult = ({ text, outcome, answer }) =>
-  [text, outcome === "ok" ? answer : outcome].filter(Boolean).join(": ");
 
 /** The banner above a failed run: the failure in one sentence, and a link to each operation involved. */
 export function failureBanner(history, violation, choose) {
@@ -171,6 +169,7 @@ function stateTable(history, node, event) {
   const after = history.state(node, event);
   const body = make("tbody");
   for (const [field, name] of STATE_ROWS) {
+    if (before[field] === UNKNOWN && after[field] === UNKNOWN) continue;
     const differs = before[field] !== after[field];
     body.append(make("tr", { class: differs ? "differs" : null },
       make("th", { scope: "row" }, name),
@@ -228,7 +227,7 @@ function passedOn(history, request) {
 
 /** What a client has sent and heard while it waited, if it had to try again or got no answer. */
 function attemptsPart({ run, history }, operation, go) {
-  const own = messagesOf(history, operation);
+  const own = messagesOf(history, operation).filter((event) => history.kind(event) !== "Operation");
   if (operation.outcome === "ok" && own.filter((event) => isSend(run, event)).length < 2) return null;
   const messages = own.flatMap((event) => [event, ...passedOn(history, event)]);
   const rows = messages.slice(0, ATTEMPTS_MAX).map((event) => {
@@ -242,7 +241,7 @@ function attemptsPart({ run, history }, operation, go) {
   });
   if (rows.length === 0) return null;
   return make("section", {}, make("h3", {}, "What it tried"), make("ol", { class: "moments" }, ...rows),
-    messages.length > rows.length ? hint(`${formatCount(messages.length - rows.length)} more messages`) : null);
+    messages.length > rows.length ? hint(counted(messages.length - rows.length, "more message")) : null);
 }
 
 /** The panel of a client's operation. */
@@ -253,9 +252,12 @@ export function operationPanel(stage, operation, { go, goTime, choose }) {
   const add = (name, value) => list.append(make("dt", {}, name), make("dd", {}, value));
   add("asked", time(operation.from));
   if (operation.point !== null) add("took effect", `${time(operation.point)}, index ${operation.index}`);
-  add(operation.outcome === "unknown" ? "gave up" : "answered", operation.to === null ? "never"
-    : `${time(operation.to)}, after ${formatSpan(operation.to - operation.from, run.clock)}`);
-  add("outcome", operation.outcome);
+  // A chaos run does not know when a client gave up, and records no duration then.
+  if (operation.to !== null && (operation.outcome !== "unknown" || operation.to > operation.from)) {
+    add(operation.outcome === "unknown" ? "gave up" : "answered",
+      `${time(operation.to)}, after ${formatSpan(operation.to - operation.from, run.clock)}`);
+  }
+  add("outcome", operation.to === null ? resultOf(operation) : operation.outcome);
   if (operation.answer) add("answer", operation.answer);
   const keys = operation.keys.map((key) =>
     make("button", { class: "link", type: "button", onclick: () => choose(key) }, key));
@@ -265,7 +267,7 @@ export function operationPanel(stage, operation, { go, goTime, choose }) {
     list,
     attemptsPart(stage, operation, go),
     storyPart(stage, go, "How it was answered"),
-    make("p", { class: "links" }, "Key: ", ...keys),
+    keys.length > 0 ? make("p", { class: "links" }, "Key: ", ...keys) : null,
     make("p", { class: "links" },
       make("button", { class: "link", type: "button", onclick: () => goTime(operation.from) },
         "go to its beginning")),
@@ -279,37 +281,16 @@ export function keyPanel(stage, key, choose, goTime, show) {
     make("option", { value: "" }, "choose a key…"),
     ...history.keys.slice(0, 5000).map((one) => make("option", { value: one, selected: one === key }, one)));
   const parts = [make("p", { class: "links" }, select)];
-  if (history.keys.length === 0) return [hint("No key was read or written in this run.")];
+  if (history.keys.length === 0) return [hint("The recording has no request or entry with a key.")];
   if (!key) {
     return [...parts, make("p", { class: "links" }, ...history.keys.slice(0, KEY_LINKS_MAX).map((one) =>
       make("button", { class: "link", type: "button", onclick: () => choose(one) }, one)))];
   }
   if (run.operations.length === 0) return [...parts, entriesTable(stage, key, goTime)];
-  const operations = run.operations.filter((operation) => operation.keys.includes(key));
-  const order = (operation) => operation.point ?? operation.from;
-  const time = (at) => formatTime(at, run.clock, 1000);
-  operations.sort((left, right) => order(left) - order(right));
-  const shown = operations.slice(0, 500);
-  const rows = shown.map((operation) => {
-    const isNow = operation.from <= run.at[stage.event] && (operation.to ?? Infinity) >= run.at[stage.event];
-    return make("tr", { class: isNow ? "now" : null },
-      make("td", {}, make("button", { class: "link", type: "button",
-        title: time(order(operation)),
-        onclick: () => { goTime(operation.point ?? operation.from); show(operation); } },
-      formatTime(order(operation), run.clock, 1e6))),
-      make("td", {}, operation.text),
-      make("td", { class: operation.outcome }, operation.outcome === "ok" ? operation.answer : operation.outcome),
-      make("td", {}, history.name(operation.client)));
-  });
-  parts.push(make("table", { class: "key" },
-    make("caption", {}, `${operations.length} operations on ${key}, in the order in which they took effect`),
-    make("thead", {}, make("tr", {}, ...["effect", "operation", "answer", "client"].map((name) =>
-      make("th", { scope: "col" }, name)))),
-    make("tbody", {}, ...rows)));
-  if (shown.length < operations.length) {
-    parts.push(make("p", { class: "hint" }, `the first ${shown.length} are shown`));
-  }
-  return parts;
+  return [...parts, ...operationTables(history, key, run.at[stage.event], (operation) => {
+    goTime(operation.point ?? operation.from);
+    show(operation);
+  })];
 }
 
 /** The log entries that change a key, for a run without client operations. */
@@ -322,7 +303,7 @@ function entriesTable({ run, history }, key, goTime) {
     make("td", {}, String(index))));
   const count = rows.length < entries.length ? `The last ${rows.length} of ${entries.length}` : "The";
   return make("table", { class: "key" },
-    make("caption", {}, `${count} log entries that change ${key}`),
+    make("caption", {}, `${count} log ${entries.length === 1 ? "entry that changes" : "entries that change"} ${key}`),
     make("thead", {}, make("tr", {}, ...["appended", "entry", "index"].map((name) =>
       make("th", { scope: "col" }, name)))),
     make("tbody", {}, ...rows));
@@ -353,9 +334,10 @@ function serverHead(name, state) {
     return make("th", { scope: "col", class: "down" }, make("span", { class: "name" }, name), " not there yet");
   }
   return make("th", { scope: "col", class: isOff(state) ? "down" : state.role },
-    make("span", { class: "name" }, name), ` ${roleOf(state)}, term ${state.term}`,
+    make("span", { class: "name" }, name), ` ${roleAndTerm(state, ", ")}`,
     make("span", { class: "marks" },
-      `committed\xa0${state.commit} · durable\xa0${state.durable} · applied\xa0${state.applied}`));
+      [["committed", state.commit], ["durable", state.durable], ["applied", state.applied]]
+        .filter(([, index]) => index !== UNKNOWN).map((mark) => mark.join("\xa0")).join(" · ")));
 }
 
 /** How far an entry has come, in words and as a sign. */

@@ -1,6 +1,7 @@
 // The pointer on a diagram: move, zoom, look and click.
 
 import { byId, formatTime, make } from "viewer/base.js";
+import { withResult } from "viewer/operations.js";
 import { headline } from "viewer/panels.js";
 import { tell } from "viewer/words.js";
 
@@ -106,6 +107,8 @@ export class Pointer {
     if (lane) {
       const event = this.#nearest(lane, x, time);
       const isNear = event >= 0 && Math.abs(painter.x(run.at[event]) - x) < REACH;
+      const sent = isNear && history.operationSentBy(event);
+      if (sent) return { operation: sent };
       if (isNear && (lane.kind !== "server" || Math.abs(y - lane.middle) < 14)) return { event };
     }
     const arrow = painter.arrows.nearest(x, y, 6);
@@ -134,7 +137,7 @@ export class Pointer {
     const { run, history } = this.stage;
     const text = hit?.event !== undefined
       ? `${tell(history, hit.event) ?? headline(history, hit.event)} · ${formatTime(run.at[hit.event], run.clock, 1000)}`
-      : hit?.operation ? `${hit.operation.text}: ${hit.operation.outcome}`
+      : hit?.operation ? withResult(hit.operation)
         : hit?.bands?.map((band) => band.text).join("; ");
     this.stage.canvas.style.cursor = hit && !hit.bands ? "pointer" : "default";
     if (!text) {

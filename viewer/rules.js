@@ -63,6 +63,21 @@ const FAILURES = new Map([
   ["committed-once", "committed twice"],
   ["read-of-a-put", "read of an unwritten value"],
   ["token-was-sent", "received but never sent"],
+  // The failures of `kvraft chaos`.
+  ["watch-gap", "watch gap"],
+  ["unhandled-compaction", "unhandled compaction"],
+  ["lost-registration", "lost registration"],
+  ["duplicate-write", "duplicate write"],
+  ["unfenced-lock", "unfenced lock"],
+  ["lost-update", "lost update"],
+  ["stale-read", "stale read"],
+  ["silent-watch", "silent watch"],
+  ["abandoned-campaign", "abandoned campaign"],
+  ["check-failed", "check failed"],
+  ["never-connected", "never connected"],
+  ["command-failed", "command failed"],
+  ["command-panicked", "command panicked"],
+  ["command-timed-out", "command timed out"],
 ]);
 
 export const failureName = (check) => FAILURES.get(check) ?? `failed check ${check}`;

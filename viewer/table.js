@@ -1,6 +1,6 @@
 // The run as a table: for screen readers, and for whoever likes to read line by line.
 
-import { formatCount, formatTime, lowerBound, make } from "viewer/base.js";
+import { counted, formatCount, formatTime, lowerBound, make } from "viewer/base.js";
 import { fieldsOf } from "viewer/decode.js";
 import { headline } from "viewer/panels.js";
 
@@ -20,11 +20,11 @@ export function tableView(stage, go) {
   const page = (target, text) =>
     make("button", { type: "button", disabled: target < 0 || target >= count,
       onclick: () => go(nth(target)) }, text);
-  const what = events ? `events that match “${found.query}”` : "events";
+  const what = events ? ` matching “${found.query}”` : "";
   return make("div", { class: "table-view" },
     make("p", { class: "pages" },
       page(0, "first"), page(from - ROWS, "earlier"), page(from + ROWS, "later"), page(count - 1, "last"),
-      ` ${formatCount(from + 1)} to ${formatCount(to)} of ${formatCount(count)} ${what}`),
+      ` ${formatCount(Math.min(from + 1, to))} to ${formatCount(to)} of ${counted(count, "event")}${what}`),
     make("table", { class: "events" },
       make("caption", { class: "quiet" }, `Events of ${run.title}`),
       make("thead", {}, make("tr", {}, ...["event", "time", "node", "what", "details", "then"].map((name) =>

@@ -1,6 +1,7 @@
 // What happens, in words: what each kind of event means, for whoever has not read the code.
 
 import { fieldOf, isReceive, kindOf } from "viewer/decode.js";
+import { explainFault } from "viewer/faults.js";
 import { shortName } from "viewer/history.js";
 import sentences from "viewer/sentences.js";
 
@@ -34,6 +35,7 @@ export function tell(history, event) {
     if (name === "to") return history.target[sender] < 0 ? undefined : history.name(history.target[sender]);
     const value = fieldOf(run, event, name) ?? fieldOf(run, event, name[0].toUpperCase() + name.slice(1))
       ?? fieldOf(run, event, OF_TRACES[name]);
+    if (name === "what" && kindOf(run, event) === "Fault") return explainFault(value);
     if (name === "leader" && /^\d+$/.test(value)) return shortName(`server${value}`);
     return typeof value === "string" ? shortName(value) : value;
   };

@@ -1,4 +1,4 @@
-// Opens the live page, and keeps the seed and the faults in its address.
+// Opens the live page, and keeps the seed, the faults and the requests in its address.
 
 import { byId, make } from "viewer/base.js";
 import { read } from "viewer/link.js";
@@ -62,10 +62,11 @@ async function start(fragment) {
   socket.addEventListener("message", async (event) => {
     const { data } = /** @type {MessageEvent} */ (event);
     if (typeof data !== "string") return;
-    const { done, now } = JSON.parse(data);
-    const hasNewFaults = run.get("faults") !== done.join("\n");
+    const { done, requests, now } = JSON.parse(data);
+    const faults = [...done, requests].join("\n").trim();
+    const hasNewFaults = run.get("faults") !== faults;
     run.delete("loading");
-    run.set("faults", done.join("\n"));
+    run.set("faults", faults);
     run.set("until", now);
     // The viewer itself updates the address only when the view rests.
     if (hasNewFaults) (await viewer).writeLink();

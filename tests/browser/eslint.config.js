@@ -11,8 +11,5 @@ export default [
     rules: { "@typescript-eslint/no-floating-promises": "error" },
   },
   // tsc checks the names in these scripts, and knows the browser's globals.
-  {
-    files: ["crates/ui/assets/*.js", "site/**/*.js", "viewer/cluster.js"],
-    rules: { "no-undef": "off" },
-  },
+  { files: ["crates/ui/assets/*.js", "site/**/*.js", "viewer/*.js"], rules: { "no-undef": "off" } },
 ];

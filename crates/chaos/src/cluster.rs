@@ -346,7 +346,7 @@ impl Cluster {
         for (&server, Server { member, process, .. }) in self.servers.lock().iter_mut() {
             let Some(status) = process.as_mut().and_then(|it| it.try_wait()) else { continue };
             *process = None;
-            self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
+            self.timeline.record(TimelineEvent::Exit { server });
             if !status.success() {
                 let log = member.log.tail();
                 self.crashes.lock().push(format!("server {server} failed ({status}):\n{log}"));

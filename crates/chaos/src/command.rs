@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use serde::Serialize;
 use tokio::{
-    io::AsyncReadExt as _,
+    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::unix::pipe,
     process::{Child, Command},
     task::JoinSet,
@@ -45,6 +45,23 @@ pub enum CommandOutput {
     StandardError,
     /// The last 256 KiB of output are stored in the run's report.
     Capture,
+    /// Like `Inherit`, and the output is also captured.
+    InheritAndCapture,
+    /// Like `StandardError`, and the output is also captured.
+    StandardErrorAndCapture,
+}
+
+impl CommandOutput {
+    /// The same destination, with a copy in the run's report. The command then writes to pipes
+    /// instead of a terminal.
+    #[must_use]
+    pub fn with_capture(self) -> Self {
+        match self {
+            Self::Inherit => Self::InheritAndCapture,
+            Self::StandardError => Self::StandardErrorAndCapture,
+            Self::Capture | Self::InheritAndCapture | Self::StandardErrorAndCapture => self,
+        }
+    }
 }
 
 /// The way in which a command ended.
@@ -181,7 +198,7 @@ pub(crate) struct UserCommand {
     /// `None` once the group is killed, because its id may then be reused.
     group: Option<u32>,
     janitor: Arc<Janitor>,
-    reader: JoinSet<()>,
+    readers: JoinSet<()>,
 }
 
 impl UserCommand {
@@ -196,17 +213,23 @@ impl UserCommand {
         if destination == CommandOutput::Capture || io::stdin().is_terminal() {
             command.stdin(Stdio::null());
         }
-        let mut reader = JoinSet::new();
+        let mut readers = JoinSet::new();
         match destination {
             CommandOutput::Inherit => {}
             CommandOutput::StandardError => {
                 command.stdout(io::stderr());
             }
             CommandOutput::Capture => {
-                let (receiver, sender) = io::pipe()?;
-                command.stdout(sender.try_clone()?).stderr(sender);
-                let receiver = pipe::Receiver::from_owned_fd(receiver.into())?;
-                reader.spawn(keep_tail(receiver, output.clone()));
+                let pipe = capture(&mut readers, output, tokio::io::sink())?;
+                command.stdout(pipe.try_clone()?).stderr(pipe);
+            }
+            CommandOutput::InheritAndCapture => {
+                command.stdout(capture(&mut readers, output, tokio::io::stdout())?);
+                command.stderr(capture(&mut readers, output, tokio::io::stderr())?);
+            }
+            CommandOutput::StandardErrorAndCapture => {
+                let pipe = capture(&mut readers, output, tokio::io::stderr())?;
+                command.stdout(pipe.try_clone()?).stderr(pipe);
             }
         }
         // A process group of its own also shields the command from the terminal's Ctrl-C.
@@ -218,7 +241,7 @@ impl UserCommand {
         })?;
         let group = child.id().expect("a process has an id until it is awaited");
         janitor.adopt(group);
-        Ok(Self { child, group: Some(group), janitor, reader })
+        Ok(Self { child, group: Some(group), janitor, readers })
     }
 
     /// Waits until the command exits. This is cancel-safe.
@@ -249,13 +272,28 @@ impl UserCommand {
         }
         self.janitor.kill(id);
         self.group = None;
-        drop(timeout(DRAIN_TIME_MAX, self.reader.join_next()).await);
+        let drained = async { while self.readers.join_next().await.is_some() {} };
+        timeout(DRAIN_TIME_MAX, drained).await.ok();
     }
 }
 
-async fn keep_tail(mut pipe: pipe::Receiver, output: Tail) {
-    let mut buffer = vec![0; 16 * 1024];
-    while let Ok(size @ 1..) = pipe.read(&mut buffer).await {
-        output.append(&buffer[..size]);
-    }
+/// Returns a pipe whose content a new task appends to `output`, and writes to `copy`.
+fn capture(
+    readers: &mut JoinSet<()>,
+    output: &Tail,
+    mut copy: impl AsyncWrite + Send + Unpin + 'static,
+) -> io::Result<io::PipeWriter> {
+    let (receiver, sender) = io::pipe()?;
+    let mut receiver = pipe::Receiver::from_owned_fd(receiver.into())?;
+    let output = output.clone();
+    readers.spawn(async move {
+        let mut buffer = vec![0; 16 * 1024];
+        while let Ok(size @ 1..) = receiver.read(&mut buffer).await {
+            output.append(&buffer[..size]);
+            // A closed destination must not end the capture.
+            copy.write_all(&buffer[..size]).await.ok();
+            copy.flush().await.ok();
+        }
+    });
+    Ok(sender)
 }

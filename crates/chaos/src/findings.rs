@@ -78,7 +78,7 @@ pub(crate) struct Finding {
     /// The time since the cluster became ready.
     #[serde(rename = "at_seconds", serialize_with = "crate::encoding::as_seconds")]
     pub(crate) at: Duration,
-    /// The name and id of the process that made the mistake.
+    /// The name and process id of the client that made the mistake.
     pub(crate) client: String,
     /// The affected key.
     #[serde(serialize_with = "crate::encoding::as_lossy_text")]
@@ -91,9 +91,10 @@ pub(crate) struct Finding {
     pub(crate) fix: String,
     /// The section of the documentation that shows the correct pattern.
     pub(crate) guide: String,
-    /// The arrival times of the requests in `requests`, which identify them in the request list.
+    /// The lines of `requests`, which identify requests in the request list. The offending request
+    /// comes last.
     #[serde(skip)]
-    pub(crate) request_times: Vec<Duration>,
+    pub(crate) evidence: Vec<Evidence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,8 +208,8 @@ impl Ignored<'_> {
 }
 
 /// One line of [`Finding::requests`].
-#[derive(Clone, Debug)]
-struct Evidence {
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Evidence {
     at: Duration,
     text: String,
 }
@@ -221,6 +222,8 @@ struct Offence {
     key: Bytes,
     summary: String,
     evidence: Vec<Evidence>,
+    /// The request in `evidence` that did the harm, or that the client failed to follow up.
+    culprit: Evidence,
 }
 
 /// The result of one case in which a client could have made a mistake.
@@ -318,19 +321,22 @@ fn detect(log: &Log, mistake: Mistake, ignored: Ignored<'_>) -> Cases {
 }
 
 fn finding(log: &Log, mistake: Mistake, offence: Offence) -> Finding {
-    let Offence { is_proven, process, key, summary, mut evidence } = offence;
+    let Offence { is_proven, process, key, summary, mut evidence, culprit } = offence;
     evidence.sort_by_key(|it| it.at);
     let line = |it: &Evidence| format!("{:.3}s {}", it.at.as_secs_f64(), it.text);
+    let at = evidence.last().map_or(Duration::ZERO, |it| it.at);
+    let requests = evidence.iter().map(line).collect();
+    evidence.sort_by_key(|line| *line == culprit);
     Finding {
         mistake: mistake.name(),
         is_proven,
-        at: evidence.last().map_or(Duration::ZERO, |it| it.at),
-        client: log.processes.label(process),
+        at,
+        client: log.processes.client_label(process),
         key,
         summary,
-        requests: evidence.iter().map(line).collect(),
+        requests,
         fix: mistake.fix().to_owned(),
         guide: format!("{GUIDE_PATH}#{}", mistake.name()),
-        request_times: evidence.iter().map(|it| it.at).collect(),
+        evidence,
     }
 }

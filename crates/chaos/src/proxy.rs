@@ -98,6 +98,9 @@ impl RequestProxy {
 
     /// Ends the recording, and adds the requests and their judgement to `report`.
     pub(crate) async fn finish(&self, ending: LogEnd, waivers: &[Waiver], report: &mut Report) {
+        let stopped = self.injector.recorder.lock().stopped;
+        report.omission =
+            stopped.map(|reason| format!("later requests are missing, because {reason}"));
         let log = self.injector.finish(ending).await;
         let judgement = findings::judge(&log, waivers);
         report.findings = judgement.findings;

@@ -124,6 +124,9 @@ pub struct Report {
     pub has_virtual_time: bool,
     #[serde(skip)]
     pub(crate) requests: Vec<RecordedRequest>,
+    /// The reason why `requests` lacks some of the command's requests.
+    #[serde(skip)]
+    pub(crate) omission: Option<String>,
     #[serde(skip)]
     pub(crate) used_waivers: Vec<Waiver>,
     #[serde(skip)]
@@ -151,6 +154,7 @@ impl Report {
             notes: Vec::new(),
             has_virtual_time: false,
             requests: Vec::new(),
+            omission: None,
             used_waivers: Vec::new(),
             rewritten_keys: BTreeSet::new(),
             history: History::new(),

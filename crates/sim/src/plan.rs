@@ -35,6 +35,7 @@ use crate::{
     network::{Endpoint, Partition},
 };
 
+pub(crate) use client_text::WORD_SIZE_BYTES_MAX;
 pub(crate) use clients::PAUSE_MIN;
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PlannedOperation};
 pub(crate) use directive::{Directive, DirectiveType, Milestone};
@@ -491,6 +492,12 @@ impl Plan {
     pub fn with_faults(self, faults: Vec<TimedFault>) -> Self {
         let Self { clients, faults, .. } = Self::new(self.clients, faults);
         Self { clients, faults, ..self }
+    }
+
+    /// Replaces the clients, and keeps everything else.
+    pub(crate) fn with_clients(self, mut clients: Vec<ClientPlan>) -> Self {
+        clients.sort_by_key(|client| client.id);
+        Self { clients, ..self }
     }
 
     /// Replaces the directives, and keeps everything else.

@@ -13,6 +13,7 @@
 
 mod check;
 mod columns;
+mod cuts;
 mod decode;
 mod encode;
 mod header;
@@ -25,6 +26,7 @@ use std::{borrow::Cow, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 pub use check::RunError;
+pub use cuts::describe_cuts;
 pub use decode::RunDecodeError;
 pub use page::{live_page, page, runs_of, site_page};
 
@@ -66,19 +68,18 @@ pub struct Run {
     pub violations: Vec<Violation>,
     /// A notice for the viewer that describes what was omitted and why.
     pub truncated: Option<String>,
+    /// Background that the viewer shows above the run, such as the story of an example.
+    pub explanation: Option<String>,
     /// The counts that the simulator prints for this run.
     pub totals: Option<Totals>,
 }
 
-/// The simulator's own counts, which differ from the numbers of recorded nodes and events.
+/// The simulator's own counts, which differ from the numbers of recorded nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// The number of clients in the simulation plan. The recording may have more client nodes,
     /// which the simulator adds for its final check.
     pub clients: u64,
-    /// The number of events that the simulator handled. Each is recorded as zero or more
-    /// [`Event`]s.
-    pub events: u64,
 }
 
 /// The time base of a run.
@@ -303,6 +304,27 @@ pub struct Operation {
     pub answer: Arc<str>,
     /// The time and log index at which the operation took effect, if known.
     pub point: Option<Point>,
+    /// The operation's position among all operations that took effect, if known.
+    pub order: Option<Order>,
+}
+
+/// A position in the order in which operations took effect. Times cannot replace it: several
+/// writes are committed at once, and a client only knows when it sent a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Order(u64);
+
+impl Order {
+    /// The position of the write that created `version`, which is a revision or a log index.
+    #[must_use]
+    pub fn of_write(version: u64) -> Self {
+        Self(version.saturating_mul(2))
+    }
+
+    /// The position of an operation that observed `version`, and changed nothing.
+    #[must_use]
+    pub fn of_read(version: u64) -> Self {
+        Self(version.saturating_mul(2).saturating_add(1))
+    }
 }
 
 /// The outcome reported to a client. Recorded runs store the variant's position, so do not reorder.
@@ -365,6 +387,7 @@ impl Run {
             operations: Vec::new(),
             violations: Vec::new(),
             truncated: None,
+            explanation: None,
             totals: None,
         }
     }

@@ -33,6 +33,9 @@ for (const [screen, size] of Object.entries(SCREENS)) {
       await expect(page.locator("#cluster .down title")).toContainText(first);
       await expect(leader).toHaveCount(1);
       await expect(page).toHaveURL(/seed=42.*crash\+leader/);
+      await page.fill("#live-key", "mine");
+      await page.press("#live-key", "Enter");
+      await expect(page).toHaveURL(/get\+mine/);
       await page.getByRole("button", { name: "❚❚ Pause" }).click();
       await viewer.expect(() => app.live.status.running).toBe(false);
       await expect(page).toHaveURL(RegExp(`until=${await viewer.run(() => app.live.status.now)}$`));
@@ -44,8 +47,7 @@ for (const [screen, size] of Object.entries(SCREENS)) {
       await page.screenshot({ path: scratch("replayed.png"), fullPage: true });
       const plan = await download(page, "#live-save");
       expect(readFileSync(plan, "utf8")).toMatch(/^seed 42$.*^at \S+ crash leader$/ms);
-      // The plan lasts ten virtual minutes, which is too slow for every change.
-      if (screen === "phone") kvraft("sim --plan", plan);
+      kvraft("sim --plan", plan);
       expect(readFileSync(await download(page, "#live-shiviz"), "utf8")).toMatch(
         /^server1 \{.*"server2":/m,
       );

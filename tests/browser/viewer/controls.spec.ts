@@ -125,9 +125,10 @@ test("a key's operations are listed in linearization order", async ({ viewer, pa
   await viewer.press("2");
   await viewer.run((key) => app.chooseKey(key), KEY);
   const operations = run.operations.filter(({ keys }) => keys.includes(KEY));
-  operations.sort((a, b) => (a.point?.at ?? a.from) - (b.point?.at ?? b.from));
+  const effective = operations.filter(({ point }) => point);
+  effective.sort((a, b) => a.point.at - b.point.at || a.order - b.order);
   await expect(page.locator("table.key tbody tr > :nth-child(2)")).toHaveText(
-    operations.map(({ text }) => text),
+    [...effective, ...operations.filter(({ point }) => !point)].map(({ text }) => text),
   );
 });
 

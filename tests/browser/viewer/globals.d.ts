@@ -34,6 +34,7 @@ interface RunHistory {
     count: number;
     seed: string | number | null;
     command: string;
+    clock: string;
     at: Float64Array;
     node: Uint16Array;
     cause: Int32Array;
@@ -45,7 +46,12 @@ interface RunHistory {
       client: number;
       number: number;
       text: string;
+      keys: string[];
+      from: number;
       to: number | null;
+      point: number | null;
+      index: number;
+      order: number | null;
       outcome: string;
       answer: string;
     }[];

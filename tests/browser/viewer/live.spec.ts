@@ -11,8 +11,9 @@ import { test } from "./page";
 let server: ChildProcess;
 let address: URL;
 
-test.beforeEach(async ({ start }) => {
-  server = start("sim --ui --seed 5 -n 3 --clients 3 --ops-max 200 --seconds 600 --profile quiet");
+test.beforeEach(async ({ start }, { tags }) => {
+  const drawn = " --clients 3 --ops-max 200 --seconds 600 --profile quiet";
+  server = start(`sim --ui --seed 5 -n 3${tags.includes("@default-run") ? "" : drawn}`);
   address = await printedAddress(server);
 });
 
@@ -134,4 +135,61 @@ test("a live run is controlled, undone, saved and replayed", async ({ viewer, pa
   kvraft("sim --plan", scratch("live.plan"), "--html", scratch("replay.html"));
   await viewer.open(scratch("replay.html"));
   expect((await viewer.run(events)).slice(0, live.length)).toEqual(live);
+});
+
+test("a running page serves requests and keeps input @default-run", async ({ viewer, page }) => {
+  const passes = async (nanoseconds: number) => {
+    const now = await viewer.run(() => app.live.status.now);
+    await viewer.expect(() => app.live.status.now).toBeGreaterThan(now + nanoseconds);
+  };
+  await viewer.open(address.href);
+
+  await test.step("put and get", async () => {
+    const newest = page.locator("#live-requests li").first();
+    await page.fill("#live-key", "mine");
+    await page.fill("#live-value", "two words");
+    await page.click("#live-put");
+    await viewer.expectInPanel("cannot contain spaces");
+    await page.fill("#live-value", "<b>1");
+    await page.dblclick("#live-put");
+    await expect(newest).toContainText("put mine = <b>1: done");
+    await page.selectOption("#live-server", "server2");
+    await page.click("#live-get");
+    await expect(newest).toContainText("server2get mine: mine=<b>1");
+    await expect(page.locator("#live-requests li")).toHaveCount(2);
+  });
+
+  await test.step("the fault box keeps its text, focus and error", async () => {
+    await page.locator("#live-line").pressSequentially("crsh 1\n");
+    const error = page.locator("#live-line ~ .error");
+    await expect(error).toContainText("crsh");
+    await page.keyboard.type("blo");
+    await page.dispatchEvent("#live-crash", "click");
+    await expect(page.locator("#cluster .down")).toHaveCount(1);
+    await passes(2e8);
+    await page.keyboard.type("ck c1 s1");
+    await expect(page.locator("#live-line")).toHaveValue("block c1 s1");
+    await expect(error).toContainText("crsh");
+    await page.keyboard.press("Enter");
+    await expect(page.locator("ol.done li")).toHaveText([/crash leader$/, /block c1 s1$/]);
+    await expect(error).toBeHidden();
+  });
+
+  await page.click("#tab-moments");
+  await viewer.expectInPanel("crashes, down from then on", "kvraft sim --plan live.plan");
+
+  await test.step("the diagram follows the run after a rewind and a reload", async () => {
+    const isFollowing = () => app.live.status.running && app.view.now === app.live.status.now;
+    await page.click(".moment.crashes");
+    await page.click("#live-branch");
+    await expect(page.locator("#live-run")).toHaveText("▶ Run");
+    await page.click("#live-run");
+    await passes(1e8);
+    await viewer.expect(isFollowing).toBe(true);
+    await page.selectOption("#live-speed", "0.1");
+    await viewer.expect(() => app.live.status.speed).toBe(0.1);
+    await viewer.open(address.href, "#from=0&to=1e8&now=5e7");
+    await expect(page.locator("#live-speed")).toHaveValue("0.1");
+    await viewer.expect(isFollowing).toBe(true);
+  });
 });

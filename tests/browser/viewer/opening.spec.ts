@@ -1,7 +1,7 @@
 // Checks the first view of each kind of page: clean and failed runs, comparisons, real servers.
 
 import { spawnSync } from "node:child_process";
-import { writeFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { expect } from "@playwright/test";
 import { KVRAFT, kvraft, scratch } from "../fixtures";
@@ -49,7 +49,7 @@ test("a failed run opens at the operation that shows the violation", async ({ vi
   await expect(page.locator("#panel")).toHaveText(/^no convergence.*What it tried/s);
 });
 
-test("a stale read is named, explained and in view, with the terminal's counts", async ({
+test("a stale read is named, explained and in view, as in the terminal", async ({
   viewer,
   page,
 }) => {
@@ -57,14 +57,15 @@ test("a stale read is named, explained and in view, with the terminal's counts",
   const { status, stdout } = spawnSync(KVRAFT, words, { encoding: "utf8" });
   expect(status).toBe(100);
   const [, summary] = /summary: +(.*)/.exec(stdout)!;
-  const [, clients, events] = /(\d+) clients.* (\d+) events/.exec(stdout)!;
-  for (const width of [1440, 390]) {
+  const [, clients] = /(\d+) clients/.exec(stdout)!;
+  for (const width of [1280, 390]) {
     await page.setViewportSize({ width, height: 700 });
     await viewer.open(scratch("stale.html"));
     await expect(page.locator("#verdict")).toHaveText("⚠ not linearizable");
     await expect(page.locator("#failure .sentence")).toHaveText(`Not linearizable: ${summary}`);
-    const about = (await page.locator("#about").textContent())!.replaceAll("\u202f", "");
-    expect(about).toContain(` ${clients} clients, ${events} events`);
+    await expect(page.locator("#explanation")).toHaveText(stdout.split("\n\n")[0]);
+    await expect(page.locator("#about")).toContainText(` ${clients} clients, `);
+    await expect(page.locator("[data-action=nextEvent]")).toBeVisible();
     await viewer
       .expect(() => {
         const { run, painter } = app.stage;
@@ -81,6 +82,18 @@ test("a stale read is named, explained and in view, with the terminal's counts",
   }
   await page.click("#failure >> text=client2 put color = green");
   await viewer.expectInPanel("put color = green", "took effect");
+
+  // The address keeps the operation, although the page opens at another one by itself.
+  await viewer.run(() => app.writeLink());
+  await viewer.open(scratch("stale.html"), new URL(page.url()).hash);
+  await expect(page.locator("#panel > h2")).toHaveText("put color = green");
+  await page.fill("#search", "drift");
+  await page.press("#search", "Enter");
+  await viewer.expectInPanel("set the clock of server1 to 5 % of its normal speed");
+  await page.fill("#search", "");
+  await page.click("#table");
+  const [, count] = /([\d\u202f]+) recorded events/.exec((await page.textContent("#about"))!)!;
+  await expect(page.locator(".pages")).toContainText(`of ${count} events`);
 });
 
 test("the Key tab of a replayed recording lists the log entries of a key", async ({
@@ -231,7 +244,10 @@ test("two runs are aligned at the first event that differs", async ({ viewer }) 
   await viewer.expect(() => [app.active, app.stage.event]).toEqual([1, DIVERGENCE]);
 });
 
-test("a second run is loaded from a file", async ({ viewer, page }) => {
+test("a second run is loaded from a file, rejected if damaged, and closed", async ({
+  viewer,
+  page,
+}) => {
   await viewer.open(RECORDED);
   await page.setInputFiles("#file", variant("other.html", diverge));
   await viewer
@@ -239,7 +255,14 @@ test("a second run is loaded from a file", async ({ viewer, page }) => {
     .toEqual([DIVERGENCE, run.title, "the other run"]);
   writeFileSync(scratch("empty.html"), "<p>no run</p>");
   await page.setInputFiles("#file", scratch("empty.html"));
-  await expect(page.locator("#live")).toContainText("no run in it");
+  await expect(page.locator("#notice")).toContainText("no run in it");
+  const damaged = readFileSync(RECORDED, "utf8").replace(/(x-kvraft-run">.{99}).{8}/, "$1AAAAAAAA");
+  writeFileSync(scratch("damaged.html"), damaged);
+  await page.setInputFiles("#file", scratch("damaged.html"));
+  await expect(page.locator("#notice")).toContainText("damaged.html: the recorded run is damaged");
+  await page.getByText("Close comparison").click();
+  await expect(page.locator(".stage")).toHaveCount(1);
+  await expect(page.locator("#title")).toHaveText(run.title);
 });
 
 test("wall-clock times are labelled, and a coordinator is above the servers", async ({

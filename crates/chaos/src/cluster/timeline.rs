@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 pub(crate) enum TimelineEvent {
     /// A fault or repair was injected.
     Fault(String),
-    /// A server's process changed its state.
+    /// A server's process exited by itself.
+    Exit { server: u64 },
+    /// A fault or repair changed the state of a server's process.
     Process { server: u64, state: ServerState },
     /// A server reported a new term or role.
     Role { server: u64, term: u64, is_leader: bool },

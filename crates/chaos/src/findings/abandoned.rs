@@ -73,7 +73,14 @@ pub(super) fn judge(log: &Log, watch: &Watch, ignored: Ignored<'_>) -> Option<Ou
     evidence.extend(list.map(|call| call.evidence(log)).into_iter().chain(missed.map(undelivered)));
     let key = missed.map_or(&range.start, |change| &change.key).clone();
     let is_proven = missed.is_some() && !is_wait;
-    Some(Outcome::Failed(Offence { is_proven, process, key, summary, evidence }))
+    Some(Outcome::Failed(Offence {
+        is_proven,
+        process,
+        key,
+        summary,
+        evidence,
+        culprit: watch.evidence(log),
+    }))
 }
 
 /// The ranges whose state a call reveals.

@@ -263,6 +263,13 @@ impl<'a> Candidacy<'a> {
         };
         let summary = format!("A candidate for {name} lost its lease, and {harm}.");
         let process = first.sender.process;
-        Outcome::Failed(Offence { is_proven, process, key: self.key.clone(), summary, evidence })
+        Outcome::Failed(Offence {
+            is_proven,
+            process,
+            key: self.key.clone(),
+            summary,
+            evidence,
+            culprit: first.evidence(log),
+        })
     }
 }

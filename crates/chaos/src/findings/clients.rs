@@ -84,18 +84,24 @@ impl Processes {
         &mut self.0[id.0]
     }
 
+    /// The name of the client that `id` acts for. Reports and pages both use it.
+    pub(crate) fn client_label(&self, id: ProcessId) -> String {
+        self.process_label(self.worker(id))
+    }
+
+    /// The name of the client, followed by that of the process if they differ.
     pub(crate) fn label(&self, id: ProcessId) -> String {
+        let client = self.client_label(id);
+        if self.worker(id) == id {
+            return client;
+        }
+        format!("{client} (process {})", self.process_label(id))
+    }
+
+    fn process_label(&self, id: ProcessId) -> String {
         match self.get(id) {
             Process { pid: 0, .. } => "unknown process".to_owned(),
             Process { pid, name, .. } => format!("{}[{pid}]", name.escape_debug()),
-        }
-    }
-
-    /// A label that fits in front of a row of the page.
-    pub(crate) fn short_label(&self, id: ProcessId) -> String {
-        match self.get(id) {
-            Process { pid: 0, .. } => "unknown".to_owned(),
-            Process { pid, name, .. } => format!("{name:.9}[{pid}]"),
         }
     }
 
@@ -135,7 +141,7 @@ impl Processes {
         self.lineage(id).find(is_owner).or_else(|| self.lineage(id).last()).unwrap_or(id)
     }
 
-    /// The worker that a page shows `id` under: its outermost long-running subshell, if any.
+    /// The worker that reports show `id` under: its outermost long-running subshell, if any.
     pub(crate) fn worker(&self, id: ProcessId) -> ProcessId {
         let is_lasting =
             |it: &Process| it.exited_at.is_none_or(|at| at > it.seen_at + WORKER_TIME_MIN);

@@ -72,5 +72,6 @@ fn retry_loop(log: &Log, rejected: &[&Watch]) -> Option<Outcome> {
              {count} times."
         ),
         evidence: rejected.iter().take(RETRY_COUNT_MIN).map(|it| it.evidence(log)).collect(),
+        culprit: rejected[1].evidence(log),
     }))
 }

@@ -292,6 +292,7 @@ impl Series<'_> {
             key: put.key.clone(),
             summary: format!("After a lost response, {harm}."),
             evidence: vec![lost.evidence(self.log), retry.evidence(self.log)],
+            culprit: retry.evidence(self.log),
         }
     }
 }
@@ -335,5 +336,12 @@ fn overwrite(log: &Log, lost: &Call) -> Option<Offence> {
          already been seen.",
         quoted(&put.key)
     );
-    Some(Offence { is_proven: true, process, key: put.key.clone(), summary, evidence })
+    Some(Offence {
+        is_proven: true,
+        process,
+        key: put.key.clone(),
+        summary,
+        evidence,
+        culprit: retry.evidence(log),
+    })
 }

@@ -156,7 +156,14 @@ impl<'a> Loss<'a> {
         };
         evidence.push(Evidence { at: until, text: format!("{key} is still missing") });
         let key = put.key.clone();
-        Some(Outcome::Failed(Offence { is_proven: true, process: owner, key, summary, evidence }))
+        Some(Outcome::Failed(Offence {
+            is_proven: true,
+            process: owner,
+            key,
+            summary,
+            evidence,
+            culprit: last.0.evidence(log),
+        }))
     }
 
     /// The time at which the client exited or closed its connection, if it did.

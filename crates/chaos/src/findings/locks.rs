@@ -360,7 +360,14 @@ impl<'a> LostClaim<'a> {
             format!("the lock's key with lease {lease:x} was deleted at revision {revision}");
         let mut evidence = vec![Evidence { at: *at, text }];
         evidence.extend([claim.request, stale].into_iter().chain(rival).map(|it| it.evidence(log)));
-        Some(Offence { is_proven, process, key: key.clone(), summary, evidence })
+        Some(Offence {
+            is_proven,
+            process,
+            key: key.clone(),
+            summary,
+            evidence,
+            culprit: stale.evidence(log),
+        })
     }
 
     /// Whether the write may only record that the client has stepped down: it updates a key that

@@ -105,9 +105,13 @@ impl Call {
 
     /// The first key that the call writes, or else reads. It is empty if there is none.
     pub(crate) fn first_key(&self) -> &[u8] {
+        self.keys().next().map_or(&[], |key| key)
+    }
+
+    /// The keys that the call writes, and then those that it reads. A range contributes its start.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let ranges = self.deletes.iter().chain(self.reads.iter().map(|read| &read.range));
-        let mut keys = self.puts.iter().map(|put| &put.key).chain(ranges.map(|range| &range.start));
-        keys.next().map_or(&[], |key| key)
+        self.puts.iter().map(|put| &put.key).chain(ranges.map(|range| &range.start))
     }
 
     pub(crate) fn is_guarded(&self) -> bool {
@@ -164,7 +168,7 @@ impl Call {
         }
     }
 
-    pub(super) fn evidence(&self, log: &Log) -> Evidence {
+    pub(crate) fn evidence(&self, log: &Log) -> Evidence {
         let text = log.describe(self.sender, &self.text, &self.outcome());
         Evidence { at: self.sent_at, text }
     }
@@ -259,7 +263,7 @@ impl Watch {
         }
     }
 
-    pub(super) fn evidence(&self, log: &Log) -> Evidence {
+    pub(crate) fn evidence(&self, log: &Log) -> Evidence {
         let text = log.describe(self.sender, &self.text(), &self.outcome());
         Evidence { at: self.sent_at, text }
     }

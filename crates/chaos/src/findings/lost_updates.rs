@@ -204,6 +204,7 @@ impl Race<'_> {
             key: self.missed.key.clone(),
             summary: format!("The program read {key}, and then overwrote a value {cause}."),
             evidence: [self.read, self.rival, self.write].map(|it| it.evidence(self.log)).into(),
+            culprit: self.write.evidence(self.log),
         }
     }
 }

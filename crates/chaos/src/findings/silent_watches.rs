@@ -142,6 +142,13 @@ impl<'a> Silence<'a> {
         );
         let key = missed.map_or(&watch.range.start, |change| &change.key).clone();
         let process = watch.sender.process;
-        Outcome::Failed(Offence { is_proven: false, process, key, summary, evidence })
+        Outcome::Failed(Offence {
+            is_proven: false,
+            process,
+            key,
+            summary,
+            evidence,
+            culprit: watch.evidence(log),
+        })
     }
 }

@@ -196,6 +196,7 @@ impl<'a> StaleRead<'a> {
             key: missed.key.clone(),
             summary: format!("A serializable read missed an earlier change of {key}, and {sign}."),
             evidence,
+            culprit: call.evidence(log),
         })
     }
 }

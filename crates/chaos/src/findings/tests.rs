@@ -15,7 +15,14 @@ fn judge(script: &str, waivers: &[Waiver]) -> Judgement {
 #[track_caller]
 fn check(start: &str, endings: &[(&str, &str)]) {
     for (ending, expected) in endings {
-        let findings = judge(&format!("{start}; {ending}"), &[]).findings;
+        let log = script::record(&format!("{start}; {ending}"));
+        let findings = super::judge(&log, &[]).findings;
+        // A page opens at the last evidence, which must be a request.
+        let requests = crate::report::transcript::requests(&log);
+        for finding in &findings {
+            let culprit = requests.iter().find(|it| Some(&it.evidence) == finding.evidence.last());
+            assert!(culprit.is_some(), "{ending}: {finding:#?}");
+        }
         let mut names: Vec<_> = (findings.iter())
             .map(|it| format!("{}{}", it.mistake, if it.is_proven { "" } else { "?" }))
             .collect();

@@ -325,7 +325,14 @@ impl<'a> Start<'a> {
         evidence.extend(read.map(|call| call.evidence(log)));
         let process = watch.sender.process;
         let key = change.key.clone();
-        Outcome::Failed(Offence { is_proven, process, key, summary, evidence })
+        Outcome::Failed(Offence {
+            is_proven,
+            process,
+            key,
+            summary,
+            evidence,
+            culprit: watch.evidence(log),
+        })
     }
 
     /// Whether the client reads only when its watch delivers an event, so that it would have stayed

@@ -1,22 +1,36 @@
 //! Converts a report to the viewer's page.
+//!
+//! The page has only what was observed from outside the servers. It has no logs and no commit
+//! times, so the order of operations comes from the revisions of their responses.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use bytes::Bytes;
 use kvraft_history::{
-    Action, HistoryEvent, OpName, Outcome,
+    Action, Answer, HistoryEvent, OpName, Outcome, Seen,
     words::{describe_operation, describe_seen, word},
 };
 use kvraft_net::control::ServerState;
 use kvraft_trace::run::{
-    self, Band, BandKind, Change, Clock, Event, NodeId, NodeKind, Power, Role, Run,
+    self, Band, BandKind, Change, Clock, Event, NodeId, NodeKind, Order, Power, Role, Run,
+    describe_cuts,
 };
 
-use crate::{cluster::timeline::TimelineEvent, encoding::nanos, report::Report};
+use crate::{
+    cluster::timeline::TimelineEvent,
+    encoding::nanos,
+    findings::{Evidence, Finding},
+    report::Report,
+};
 
 /// Maximum number of a command's requests on the page, apart from those in findings.
 const REQUEST_COUNT_MAX: usize = 20_000;
 
-/// Maximum number of a command's clients that have a row of their own.
+/// Maximum number of a command's clients that have a row of their own, apart from those in
+/// findings.
 const CLIENT_COUNT_MAX: usize = 20;
 
 impl Report {
@@ -28,6 +42,7 @@ impl Report {
         let mut run = Run::new(format!("chaos, seed {}", self.plan.seed), clock);
         run.command = command.to_owned();
         run.version = self.server_program.clone();
+        run.truncated.clone_from(&self.omission);
         let add = |number| (number, run.add_node(format!("server{number}"), NodeKind::Server));
         let servers: BTreeMap<u64, NodeId> = (1..=self.plan.server_count).map(add).collect();
         let indexes = self.add_operations(&mut run);
@@ -37,6 +52,9 @@ impl Report {
         self.add_bands(&mut run, &servers);
         let end = nanos(self.elapsed);
         run.add_event(Event::new(end, world, "End"));
+        // The page's search and its table cover only events.
+        run.events.extend(run.operations.iter().map(event_of));
+        run.events.sort_by_key(|event| event.at);
         let violations = self.violations.iter().map(|it| {
             let operations = it.operations.iter().filter_map(|name| indexes.get(name));
             let operations: Vec<usize> = operations.copied().collect();
@@ -44,36 +62,38 @@ impl Report {
             let shown = run::Violation::new(at.unwrap_or(end), it.check, &*it.detail);
             run::Violation { operations, ..shown }
         });
-        let findings = self.findings.iter().map(|it| {
-            let doubt = if it.is_proven { "" } else { "Suspicious: " };
-            let evidence = it.requests.join("\n");
-            let text = format!("{doubt}{}\n{evidence}\n{}\nSee {}", it.summary, it.fix, it.guide);
-            let summary = Some(format!("{doubt}{}", it.summary).into());
-            let operations = it.request_times.iter().filter_map(|at| requests.get(at));
-            run::Violation {
-                summary,
-                operations: operations.copied().collect(),
-                ..run::Violation::new(nanos(it.at).min(end), it.mistake, text)
-            }
-        });
-        let check = self.check.iter().filter(|check| !check.has_passed);
-        let check = check.map(|it| run::Violation::new(end, "check-failed", it.to_string()));
-        run.violations = violations.chain(findings).chain(check).collect();
-        if let Some(command) = &self.command
-            && let Some(failure) = command.failure()
-        {
-            let output = self.output_tail().unwrap_or_default();
-            let text = format!("The program {}.\n{output}", command.ending);
-            run.violations.push(run::Violation::new(end, failure, text));
-        }
+        let findings = self.findings.iter().map(|it| violation_of(it, &run, &requests, end));
+        run.violations = violations.chain(findings).chain(self.failed_commands(end)).collect();
         run::page(&[&run])
     }
 
+    /// The failures of the user's check and command, with the end of their output.
+    fn failed_commands(&self, end: u64) -> impl Iterator<Item = run::Violation> {
+        let check = self.check.iter().filter(|check| !check.has_passed).map(move |check| {
+            let summary = Some(format!("The check {}.", check.ending).into());
+            run::Violation {
+                summary,
+                ..run::Violation::new(end, "check-failed", check.to_string())
+            }
+        });
+        let command = self.command.as_ref().and_then(|command| {
+            let summary = Some(format!("The program {}.", command.ending).into());
+            let text = match self.output_tail() {
+                Some(tail) => format!("{command}; its output ends with:\n{tail}"),
+                None => command.to_string(),
+            };
+            Some(run::Violation { summary, ..run::Violation::new(end, command.failure()?, text) })
+        });
+        check.chain(command)
+    }
+
     fn add_events(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>, world: NodeId) {
+        const UP: Change = Change::Power(Power::Up);
+        const DOWN: Change = Change::Power(Power::Down);
         for node in servers.values() {
-            let changes = vec![Change::Power(Power::Up)];
-            run.add_event(Event { changes, ..Event::new(0, *node, "Running") });
+            run.add_event(Event { changes: vec![UP], ..Event::new(0, *node, "Running") });
         }
+        let mut paused = BTreeSet::new();
         for (at, event) in &self.events {
             let at = nanos(*at);
             let (server, kind, changes) = match *event {
@@ -82,12 +102,14 @@ impl Report {
                     run.add_event(Event::new(at, world, "Fault").with("what", text.as_str()));
                     continue;
                 }
+                TimelineEvent::Exit { server } => (server, "Stop", vec![DOWN, FOLLOWER]),
                 TimelineEvent::Process { server, state } => match state {
-                    ServerState::Running => (server, "Running", vec![Change::Power(Power::Up)]),
-                    ServerState::Paused => (server, "Paused", vec![Change::Power(Power::Paused)]),
-                    ServerState::Down => {
-                        (server, "Down", vec![Change::Power(Power::Down), FOLLOWER])
+                    ServerState::Running if paused.contains(&server) => {
+                        (server, "Resume", vec![UP])
                     }
+                    ServerState::Running => (server, "Start", vec![UP]),
+                    ServerState::Paused => (server, "Pause", vec![Change::Power(Power::Paused)]),
+                    ServerState::Down => (server, "Kill", vec![DOWN, FOLLOWER]),
                 },
                 TimelineEvent::Role { server, term, is_leader: true } => {
                     (server, "BecameLeader", vec![Change::Term(term), Change::Role(Role::Leader)])
@@ -99,79 +121,84 @@ impl Report {
             let mut shown = Event { changes, ..Event::new(at, servers[&server], kind) };
             if let TimelineEvent::Role { term, .. } = event {
                 shown = shown.with("term", *term);
+            } else if kind == "Pause" {
+                paused.insert(server);
+            } else {
+                paused.remove(&server);
             }
             run.add_event(shown);
         }
     }
 
     fn add_bands(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>) {
-        // A band is a period of a crash, pause or partition on the page. This maps each server
-        // number, and 0 for the network, to the index of its band that has not ended yet.
-        let mut open: BTreeMap<u64, usize> = BTreeMap::new();
+        // The index of each band that has not ended yet.
+        let mut open: BTreeMap<(u64, BandKind), usize> = BTreeMap::new();
         for (at, event) in &self.events {
-            let (key, kind, text, mut nodes) = match event {
-                TimelineEvent::Process { server, state } => {
-                    let (kind, text) = match state {
-                        ServerState::Running => (BandKind::Crash, ""),
-                        ServerState::Down => (BandKind::Crash, "down"),
-                        ServerState::Paused => (BandKind::Pause, "paused"),
-                    };
-                    (*server, kind, text.to_owned(), vec![servers[server]])
+            // Starts, changes or ends a server's band of one kind.
+            let mut set = |server: u64, kind: BandKind, text: Option<&str>| {
+                if open.get(&(server, kind)).map(|band| &*run.bands[*band].text) == text {
+                    return;
                 }
-                TimelineEvent::Blocked(links) => {
-                    let text = links.iter().map(|(from, to)| format!("{from}↛{to}"));
-                    let nodes = links.iter().flat_map(|(from, to)| [servers[from], servers[to]]);
-                    (0, BandKind::Partition, text.collect::<Vec<_>>().join(" "), nodes.collect())
+                if let Some(band) = open.remove(&(server, kind)) {
+                    run.bands[band].to = nanos(*at);
                 }
-                TimelineEvent::Fault(_) | TimelineEvent::Role { .. } => continue,
-            };
-            if open.get(&key).is_some_and(|band| *run.bands[*band].text == text) {
-                continue;
-            }
-            if let Some(band) = open.remove(&key) {
-                run.bands[band].to = nanos(*at);
-            }
-            if !text.is_empty() {
-                nodes.sort_unstable();
-                nodes.dedup();
-                open.insert(key, run.bands.len());
+                let Some(text) = text else { return };
+                open.insert((server, kind), run.bands.len());
+                let nodes = vec![servers[&server]];
                 let from = nanos(*at);
                 let to = nanos(self.elapsed);
                 run.bands.push(Band { nodes, kind, from, to, text: text.into() });
-            }
+            };
+            let (server, state) = match event {
+                TimelineEvent::Process { server, state } => (*server, *state),
+                TimelineEvent::Exit { server } => (*server, ServerState::Down),
+                TimelineEvent::Blocked(links) => {
+                    let cuts = describe_cuts(links.iter().copied().collect());
+                    for server in servers.keys() {
+                        set(*server, BandKind::Partition, cuts.get(server).map(String::as_str));
+                    }
+                    continue;
+                }
+                TimelineEvent::Fault(_) | TimelineEvent::Role { .. } => continue,
+            };
+            set(server, BandKind::Crash, (state == ServerState::Down).then_some("down"));
+            set(server, BandKind::Pause, (state == ServerState::Paused).then_some("paused"));
         }
     }
 
-    /// Adds the command's requests to `run`, and returns the index of each by its arrival time.
-    fn add_requests(&self, run: &mut Run) -> BTreeMap<Duration, usize> {
+    /// Adds the command's requests to `run`, and returns the index of each that a finding cites.
+    fn add_requests(&self, run: &mut Run) -> BTreeMap<&Evidence, usize> {
+        let cited: BTreeSet<_> = self.findings.iter().flat_map(|it| &it.evidence).collect();
+        let cited_requests = self.requests.iter().filter(|it| cited.contains(&it.evidence));
+        let cited_clients: BTreeSet<_> = cited_requests.map(|request| &request.client).collect();
         let mut clients = BTreeMap::<&str, (NodeId, u64)>::new();
         let mut indexes = BTreeMap::new();
-        let is_evidence = |at| self.findings.iter().any(|it| it.request_times.contains(at));
         for request in &self.requests {
-            if indexes.len() >= REQUEST_COUNT_MAX && !is_evidence(&request.sent_at) {
+            if cited.contains(&request.evidence) {
+                indexes.insert(&request.evidence, run.operations.len());
+            } else if run.operations.len() >= REQUEST_COUNT_MAX {
                 run.truncated =
-                    Some(format!("Only the first {REQUEST_COUNT_MAX} requests are shown."));
+                    Some(format!("only the first {REQUEST_COUNT_MAX} requests are shown"));
                 continue;
             }
-            let has_row =
-                clients.len() < CLIENT_COUNT_MAX || clients.contains_key(&*request.client);
+            let has_row = clients.len() < CLIENT_COUNT_MAX
+                || clients.contains_key(&*request.client)
+                || cited_clients.contains(&request.client);
             let name = if has_row { &request.client } else { "others" };
             let add = || (run.add_node(name, NodeKind::Client), 0);
             let (client, count) = clients.entry(name).or_insert_with(add);
             *count += 1;
-            indexes.insert(request.sent_at, run.operations.len());
             run.operations.push(run::Operation {
                 client: *client,
                 number: *count,
                 text: request.text.as_str().into(),
-                keys: Vec::from_iter(
-                    (!request.key.is_empty()).then(|| request.key.as_str().into()),
-                ),
+                keys: distinct_keys(&request.keys),
                 from: nanos(request.sent_at),
                 to: request.answered_at.map(nanos),
                 outcome: request.outcome,
                 answer: request.answer.as_str().into(),
                 point: None,
+                order: request.order,
             });
         }
         indexes
@@ -190,27 +217,29 @@ impl Report {
         }
         for episode in &episodes {
             let Some((completed, outcome)) = episode.completed else { continue };
+            let order = if let Outcome::Ok(seen) = outcome { order_of(seen) } else { None };
             let (outcome, answer) = match outcome {
                 Outcome::Ok(seen) => (run::Outcome::Ok, describe_seen(seen)),
                 Outcome::Failed(cause) => (run::Outcome::Failed, cause.clone()),
                 Outcome::Unknown(cause) => (run::Outcome::Unknown, cause.clone()),
             };
-            let keys = episode.operation.actions().take(1).map(|action| {
+            let keys = episode.operation.actions().map(|action| {
                 let (Action::Put { key, .. }
                 | Action::Range { key, .. }
                 | Action::Delete { key, .. }) = action;
-                word(key).into()
+                key
             });
             run.operations.push(run::Operation {
                 client: clients[&episode.name.client],
                 number: episode.name.op,
                 text: describe_operation(episode.operation).into(),
-                keys: keys.collect(),
+                keys: distinct_keys(keys),
                 from: time(episode.called).map_or(0, |at| at.0),
                 to: time(completed).map(|at| at.0),
                 outcome,
                 answer: answer.into(),
                 point: None,
+                order,
             });
         }
         episodes.iter().map(|episode| episode.name).zip(0..).collect()
@@ -218,3 +247,45 @@ impl Report {
 }
 
 const FOLLOWER: Change = Change::Role(Role::Follower);
+
+fn distinct_keys<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Arc<str>> {
+    let keys: BTreeSet<_> = keys.into_iter().filter(|key| !key.is_empty()).collect();
+    keys.into_iter().map(|key| word(key).into()).collect()
+}
+
+/// Returns `None` for a rejection, which has no revision.
+fn order_of(seen: &Seen) -> Option<Order> {
+    let revision = u64::try_from(seen.revision).ok().filter(|revision| *revision > 0)?;
+    let is_write = |answer: &Answer| matches!(answer, Answer::Put | Answer::Deleted(1..));
+    let has_written = seen.answers.iter().any(is_write);
+    Some(if has_written { Order::of_write(revision) } else { Order::of_read(revision) })
+}
+
+fn event_of(operation: &run::Operation) -> Event {
+    Event::new(operation.from, operation.client, "Operation")
+        .with("what", Arc::clone(&operation.text))
+        .with("keys", operation.keys.join(" "))
+        .with("result", Arc::clone(&operation.answer))
+}
+
+/// The page opens at the last of the violation's operations, which is the offending request.
+fn violation_of(
+    finding: &Finding,
+    run: &Run,
+    requests: &BTreeMap<&Evidence, usize>,
+    end: u64,
+) -> run::Violation {
+    let Finding { summary, fix, guide, .. } = finding;
+    let doubt = if finding.is_proven { "" } else { "Suspicious: " };
+    let text = format!("{}\n{fix}\nSee {guide}", finding.requests.join("\n"));
+    let operations = finding.evidence.iter().filter_map(|line| requests.get(line));
+    let operations: Vec<usize> = operations.copied().collect();
+    // A delayed request does its harm when it is applied, which may be long after it was sent.
+    let answered_at = operations.last().and_then(|index| run.operations[*index].to);
+    let at = nanos(finding.at).max(answered_at.unwrap_or(0)).min(end);
+    run::Violation {
+        summary: Some(format!("{doubt}{summary}").into()),
+        operations,
+        ..run::Violation::new(at, finding.mistake, text)
+    }
+}

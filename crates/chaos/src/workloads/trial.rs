@@ -122,7 +122,10 @@ impl Trial<'_> {
         };
         match &self.proxy {
             Some(proxy) => proxy.finish(end, &options.requests.waivers, report).await,
-            None => report.coverage = Coverage::uninspected(),
+            None => {
+                report.coverage = Coverage::uninspected();
+                report.omission = Some("with --faults none, no requests are recorded".to_owned());
+            }
         }
         if has_timed_out {
             report.notes.push(CUT_SHORT_NOTE.to_owned());

@@ -191,7 +191,7 @@ impl ChaosArgs {
         let timeout = defaults.timeout.saturating_add(self.stop_after.unwrap_or_default());
         Ok(Options {
             command: self.command.clone(),
-            output,
+            output: if self.html.is_some() { output.with_capture() } else { output },
             inspects_requests: self.selects_faults(),
             requests: RequestOptions {
                 writable_prefixes: self.allow_writes.clone(),

@@ -424,7 +424,10 @@ fn run_and_write_outputs(
     if !is_recorded {
         return Ok(run);
     }
-    let recorded = plan_files::labelled(run.recording.take(), origin)?;
+    let mut recorded = plan_files::labelled(run.recording.take(), origin)?;
+    if args.example == Some(Example::StaleRead) {
+        recorded.explanation = Some(example::stale_read_explanation());
+    }
     if let Some(path) = &args.html {
         plan_files::write_page(path, &recorded)?;
     }

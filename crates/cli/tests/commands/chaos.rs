@@ -68,7 +68,7 @@ fn built_in_test_follows_a_plan_and_writes_a_page() {
     let page = fs::read_to_string(root.join("page")).unwrap();
     let shown = kvraft_trace::run::runs_of(&page).unwrap().remove(0);
     let bands: Vec<&str> = shown.bands.iter().map(|band| &*band.text).collect();
-    assert_eq!(bands, ["1↛2 1↛3 2↛1 3↛1", "down"]);
+    assert_eq!(bands, ["cut off from s2 s3", "down"]);
     assert!(shown.check().is_ok() && !shown.operations.is_empty());
 }
 

@@ -1,4 +1,5 @@
-//! Opens the run that a link describes: the default scenario of a seed, with a user's faults.
+//! Opens the run that a link describes: the default scenario of a seed, with a user's faults
+//! and requests.
 //!
 //! Links are untrusted. The page limits their size, and [`Live`] limits the length of a replay.
 
@@ -8,7 +9,7 @@ use kvraft_base::Instant;
 
 use super::{Session, absent_server, calm::SECONDS, calm_scenario};
 use crate::{
-    plan::TimedFault,
+    plan::Plan,
     run::{Live, Scenario},
 };
 
@@ -19,7 +20,7 @@ pub struct Link<'a> {
     pub seed: &'a str,
     /// The number of servers.
     pub servers: &'a str,
-    /// Plan lines of the form `at TIME FAULT`.
+    /// Plan lines of the form `at TIME FAULT`, and the lines of the user's clients.
     pub faults: &'a str,
     /// The virtual time in nanoseconds at which the run opens paused, or empty to open it running.
     pub until: &'a str,
@@ -37,10 +38,12 @@ impl Link<'_> {
             "" => 0,
             text => number("until", text, 0, u64::MAX)?,
         };
-        let faults = parse_faults(self.faults, servers)?;
+        let plan = parse_interventions(self.faults, servers)?;
+        let faults = plan.faults().to_vec();
         let times = faults.iter().map(|timed| timed.at.since(Instant::ZERO));
         let until = times.fold(Duration::from_nanos(until), Duration::max);
-        let mut live = Live::with_injected(calm_scenario(seed, servers), faults)?;
+        let mut live =
+            Live::with_interventions(calm_scenario(seed, servers), faults, plan.clients())?;
         live.run_until(until, u64::MAX);
         // No shell command is certain to give the same run as a browser.
         Ok(Session::new(live, String::new(), self.until.is_empty()))
@@ -52,15 +55,16 @@ fn number(name: &str, text: &str, min: u64, max: u64) -> Result<u64, String> {
     number.ok_or_else(|| format!("{name} must be a number from {min} to {max}, not `{text}`"))
 }
 
-fn parse_faults(text: &str, servers: u64) -> Result<Vec<TimedFault>, String> {
-    if let Some(line) = text.lines().find(|line| !line.starts_with("at ")) {
+fn parse_interventions(text: &str, servers: u64) -> Result<Plan, String> {
+    let is_intervention = |line: &str| line.starts_with("at ") || line.starts_with("client ");
+    if let Some(line) = text.lines().find(|line| !is_intervention(line)) {
         return Err(format!("a fault must have the form `at TIME FAULT`, not `{line}`"));
     }
     let plan = format!("{text}\nset servers {servers}\nset first-phase {SECONDS}s");
     let scenario: Scenario = plan.parse().map_err(|error| format!("faults, {error}"))?;
     let faults = scenario.plan.faults();
     let absent = faults.iter().find_map(|timed| absent_server(&scenario, &timed.fault));
-    absent.map_or_else(|| Ok(faults.to_vec()), Err)
+    absent.map_or(Ok(scenario.plan), Err)
 }
 
 #[cfg(test)]

@@ -2,14 +2,17 @@
 //!
 //! `clock` is the host's monotonic time, from any fixed origin.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
+use kvraft_base::MemberId;
+use kvraft_history::Action;
 use kvraft_trace::{convert::log_of_run, run::Run, shiviz};
 use serde_json::{Value, json};
 
 use super::{exercise::Exercise, targets::absent_server};
 use crate::{
-    plan::Fault,
+    plan::{Fault, Intent, Plan, WORD_SIZE_BYTES_MAX},
     run::{Ending, Live},
 };
 
@@ -98,6 +101,8 @@ impl Session {
             }
         });
         let shiviz_log = || shiviz::write_log(&log_of_run(&self.recorded()));
+        let own_clients = self.live.own_clients();
+        let homes = own_clients.iter().map(|own| (format!("client{}", own.id), own.home.0));
         let status = json!({
             "now": u64::try_from(self.live.now().as_nanos()).unwrap_or(u64::MAX),
             "running": self.is_running() || self.auto_start,
@@ -105,7 +110,9 @@ impl Session {
             "ending": ending,
             "error": error,
             "done": self.live.done().iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "plan": (format == Format::Plan).then(|| self.live.scenario().to_string()),
+            "requests": Plan::new(own_clients.to_vec(), Vec::new()).to_string(),
+            "homes": homes.collect::<BTreeMap<_, _>>(),
+            "plan": (format == Format::Plan).then(|| self.live.scenario_so_far().to_string()),
             "shiviz": (format == Format::ShiViz).then(shiviz_log),
         });
         let run = (format == Format::Recording).then(|| self.recorded().encode_quickly());
@@ -116,7 +123,10 @@ impl Session {
     #[must_use]
     pub fn recorded(&self) -> Run {
         let mut run = self.live.recorded();
-        run.command.clone_from(&self.origin);
+        // The command does not repeat the user's interventions. Only a saved plan does.
+        if self.live.done().is_empty() && self.live.own_clients().is_empty() {
+            run.command.clone_from(&self.origin);
+        }
         run.version = format!("kvraft {}", env!("CARGO_PKG_VERSION"));
         run
     }
@@ -157,6 +167,7 @@ impl Session {
                 let text = command["text"].as_str().ok_or("the command needs a fault in `text`")?;
                 self.inject(text.parse()?)?;
             }
+            "request" => self.request(&command)?,
             "exercise" => {
                 self.running = None;
                 let (exercise, live) = Exercise::play(&self.live.scenario(), &command)?;
@@ -191,6 +202,37 @@ impl Session {
         self.auto_start = self.running.take().is_some();
         Ok(())
     }
+
+    /// Sends a put of `key` and `value` to `server`, or a get if the command has no value.
+    fn request(&mut self, command: &Value) -> Result<(), String> {
+        let server = command["server"].as_u64().ok_or("`server` must be a number")?;
+        let key = plan_word("key", command["key"].as_str().unwrap_or_default())?;
+        if key.windows(2).any(|pair| pair == b"..") {
+            return Err("a key in a simulation cannot contain `..`".to_owned());
+        }
+        let intent = match command["value"].as_str() {
+            Some(value) => Intent::One(Action::Put { key, value: plan_word("value", value)? }),
+            None => Intent::get(key),
+        };
+        self.live.request(MemberId(server), intent)?;
+        // The request replays the run, as a fault does.
+        self.auto_start = self.running.take().is_some();
+        Ok(())
+    }
+}
+
+/// Checks that a saved plan can contain `text` as one word.
+fn plan_word(name: &str, text: &str) -> Result<Bytes, String> {
+    if text.is_empty() {
+        return Err(format!("enter a {name}"));
+    }
+    if text.len() > WORD_SIZE_BYTES_MAX {
+        return Err(format!("a {name} in a simulation has at most {WORD_SIZE_BYTES_MAX} bytes"));
+    }
+    if text.contains(|letter: char| letter.is_whitespace() || letter == '#') {
+        return Err(format!("a {name} in a simulation cannot contain spaces or `#`"));
+    }
+    Ok(Bytes::copy_from_slice(text.as_bytes()))
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub(super) enum ClientLine {
 }
 
 /// The maximum size of a key or a value.
-const WORD_SIZE_BYTES_MAX: usize = 1024;
+pub(crate) const WORD_SIZE_BYTES_MAX: usize = 1024;
 
 /// Writes a client's settings on one line, omitting defaults, followed by its operations.
 pub(super) fn write_client(f: &mut impl fmt::Write, client: &ClientPlan) -> fmt::Result {

@@ -8,6 +8,8 @@
 //!
 //! Limitation: the duration of a replay is bounded only by the run's event limit.
 
+mod requests;
+
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -18,9 +20,9 @@ use kvraft_trace::run::Run;
 
 use super::{scenario::Scenario, simulation::Simulation};
 use crate::{
-    plan::{Fault, TimedFault},
+    plan::{Fault, Plan, TimedFault},
     types::Violation,
-    world::World,
+    world::{Stage, World},
 };
 
 /// The delay before an injected item takes effect, which orders it after all events shown so far.
@@ -35,6 +37,8 @@ pub struct Live {
     scenario: Scenario,
     /// The injected faults, in time order.
     done: Vec<TimedFault>,
+    /// The highest client number of the original plan. Later clients send the user's requests.
+    planned_client_max: u64,
     /// The mutex makes this type `Sync`, which the world is not.
     simulation: Mutex<Simulation>,
     ending: Option<Ending>,
@@ -59,8 +63,13 @@ impl Live {
     pub fn new(scenario: Scenario) -> Result<Self, String> {
         let simulation =
             Simulation::new(&scenario, true).map_err(|violation| violation.to_string())?;
-        let mut live =
-            Self { scenario, done: Vec::new(), simulation: Mutex::new(simulation), ending: None };
+        let mut live = Self {
+            planned_client_max: scenario.plan.clients().last().map_or(0, |client| client.id),
+            scenario,
+            done: Vec::new(),
+            simulation: Mutex::new(simulation),
+            ending: None,
+        };
         live.go();
         Ok(live)
     }
@@ -109,9 +118,7 @@ impl Live {
     pub fn run_until(&mut self, time: Duration, event_count_max: u64) -> bool {
         let until = Instant::ZERO + time;
         let count = self.progress().0;
-        while self.ending.is_none()
-            && self.simulation().world.next_at().is_some_and(|at| at <= until)
-        {
+        while self.ending.is_none() && has_event_until(&self.simulation().world, until) {
             if event_count_max <= self.progress().0 - count {
                 return false;
             }
@@ -125,21 +132,20 @@ impl Live {
     /// # Errors
     /// Returns a description if the fault is invalid in this run, or comes too late.
     pub fn inject(&mut self, fault: Fault) -> Result<(), String> {
-        if self.ending.is_some() {
-            return Err("the run has ended: rewind to an earlier moment".to_owned());
-        }
+        self.check_not_ended()?;
         let timed = TimedFault { at: self.progress().1 + ITEM_DELAY, fault };
         let mut faults = self.scenario.plan.faults().to_vec();
         faults.push(timed.clone());
         let (count, now) = self.progress();
         let mut done = self.done.clone();
         done.push(timed);
-        self.replay(faults, done, |world| world.event_count < count)?;
+        let plan = self.scenario.plan.clone().with_faults(faults);
+        *self = self.replay(plan, done, |world| world.event_count < count)?;
         assert!(self.progress().1 == now, "the replay must reach the same time");
         Ok(())
     }
 
-    /// Rewinds to `time` and removes the faults injected after it. The run continues from there.
+    /// Rewinds to `time` and removes the later faults and requests of the user.
     ///
     /// # Errors
     /// Returns a description if the resulting scenario cannot be run.
@@ -152,26 +158,42 @@ impl Live {
             let place = faults.iter().rposition(|one| *one == timed);
             faults.remove(place.expect("injected faults are in the plan"));
         }
-        let is_before = |world: &World| world.next_at().is_some_and(|at| at <= until);
-        self.replay(faults, kept, is_before)
+        let clients = self.clients_without_requests_after(until);
+        let plan = self.scenario.plan.clone().with_faults(faults).with_clients(clients);
+        *self = self.replay(plan, kept, |world| has_event_until(world, until))?;
+        Ok(())
+    }
+
+    fn check_not_ended(&self) -> Result<(), String> {
+        if self.ending.is_some() {
+            return Err("the run has ended: rewind to an earlier moment".to_owned());
+        }
+        Ok(())
     }
 
     fn replay(
-        &mut self,
-        faults: Vec<TimedFault>,
+        &self,
+        plan: Plan,
         done: Vec<TimedFault>,
         is_before: impl Fn(&World) -> bool,
-    ) -> Result<(), String> {
-        let scenario = self.scenario.clone();
-        let scenario = Scenario { plan: scenario.plan.with_faults(faults), ..scenario };
+    ) -> Result<Self, String> {
+        let scenario = Scenario { plan, ..self.scenario.clone() };
         scenario.validate()?;
         let mut again = Self::new(scenario)?;
         while again.ending.is_none() && is_before(&again.simulation().world) {
             again.go();
         }
-        again.done = done;
-        *self = again;
-        Ok(())
+        Ok(Self { done, planned_client_max: self.planned_client_max, ..again })
+    }
+
+    /// Whether this run begins with all events that `other` has recorded.
+    fn continues(&self, other: &Self) -> bool {
+        let timeline = |live: &Self| -> Vec<_> {
+            let world = &live.simulation().world;
+            let events = world.recording.iter().flat_map(|recording| &recording.run.events);
+            events.map(|event| (event.at, event.kind.clone())).collect()
+        };
+        timeline(self).starts_with(&timeline(other))
     }
 
     fn simulation(&self) -> MutexGuard<'_, Simulation> {
@@ -213,15 +235,41 @@ impl Live {
         recording.finish(world, self.scenario.seed, violation)
     }
 
-    /// The run so far as a reproducible scenario. Its fault phase ends now, and it then finishes
-    /// like any other run.
+    /// The whole scenario, including the user's faults and requests.
     #[must_use]
     pub fn scenario(&self) -> Scenario {
-        let mut scenario = self.scenario.clone();
-        let faults = scenario.plan.faults().iter();
-        let last = faults.map(|timed| timed.at + ITEM_DELAY).max().unwrap_or(Instant::ZERO);
-        let end = last.max(self.progress().1 + ITEM_DELAY).since(Instant::ZERO);
-        scenario.config.faults_until = end.min(scenario.config.faults_until);
-        scenario
+        self.scenario.clone()
     }
+
+    /// The run so far as a reproducible scenario, without later operations and faults. Its fault
+    /// phase ends now, and it then finishes like any other run.
+    ///
+    /// Some workloads depend on later operations, or on the length of the fault phase. The result
+    /// is therefore the shortest form whose replay has the same events.
+    #[must_use]
+    pub fn scenario_so_far(&self) -> Scenario {
+        if self.simulation().world.stage != Stage::Faults {
+            return self.scenario();
+        }
+        let now = self.progress().1;
+        let due = now + ITEM_DELAY;
+        let mut short = self.scenario();
+        let faults = short.plan.faults().iter().filter(|timed| timed.at <= due).cloned().collect();
+        short.plan = short.plan.with_faults(faults);
+        short.config.faults_until =
+            short.config.faults_until.min((due + ITEM_DELAY).since(Instant::ZERO));
+        let plan = short.plan.clone().with_clients(self.clients_until(now));
+        let shortest = Scenario { plan, ..short.clone() };
+        let is_same_run = |candidate: &Scenario| {
+            Self::new(candidate.clone()).is_ok_and(|mut replayed| {
+                replayed.run_until(self.now(), u64::MAX);
+                replayed.continues(self)
+            })
+        };
+        [shortest, short].into_iter().find(is_same_run).unwrap_or_else(|| self.scenario())
+    }
+}
+
+fn has_event_until(world: &World, until: Instant) -> bool {
+    world.next_at().is_some_and(|at| at <= until)
 }

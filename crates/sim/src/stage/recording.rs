@@ -81,6 +81,7 @@ impl Recording {
             outcome: Outcome::Unknown,
             answer: "".into(),
             point: None,
+            order: None,
         };
         self.events.run.operations.push(operation);
     }

@@ -369,7 +369,7 @@ impl Recording {
         self.run.title = format!("seed {seed}");
         self.run.seed = Some(seed);
         let clients = world.plan.clients().len() as u64;
-        self.run.totals = Some(Totals { clients, events: world.event_count });
+        self.run.totals = Some(Totals { clients });
         self.close_bands(world.now);
         self.run.operations = operations::of(world, &self.nodes, &self.committed_at);
         if let Some(violation) = violation {

@@ -74,10 +74,17 @@ fn linearization_points_lie_within_operations() {
         assert_eq!(recorded.operations.len() as u64, asked);
         for operation in &recorded.operations {
             let Some(point) = operation.point else { continue };
-            let to = operation.to.unwrap_or(u64::MAX);
+            // A write can take effect after its client has given up.
+            let is_answered = operation.outcome != kvraft_trace::run::Outcome::Unknown;
+            let to = if is_answered { operation.to.unwrap() } else { u64::MAX };
             assert!((operation.from..=to).contains(&point.at), "seed {seed}: {operation:?}");
             placed += 1;
         }
+        let mut ordered: Vec<_> =
+            recorded.operations.iter().filter(|it| it.order.is_some()).collect();
+        ordered.sort_by_key(|operation| (operation.point.unwrap().at, operation.order));
+        ordered.retain(|operation| operation.text.starts_with("put"));
+        assert!(ordered.is_sorted_by_key(|put| put.point.unwrap().index), "seed {seed}");
     }
     assert!(placed > 100, "only {placed} operations were placed");
 }

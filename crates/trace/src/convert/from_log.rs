@@ -246,6 +246,7 @@ impl<'h, 'a> Converter<'h, 'a> {
             outcome: Outcome::Unknown,
             answer: "".into(),
             point: None,
+            order: None,
         });
     }
 

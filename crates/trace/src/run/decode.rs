@@ -6,8 +6,8 @@ use std::{borrow::Cow, collections::BTreeMap, io::Read, sync::Arc};
 use flate2::read::GzDecoder;
 
 use super::{
-    Band, BandKind, Change, Event, EventId, Fate, Field, LogEntry, NodeId, Operation, Outcome,
-    Point, Power, Role, Run, RunError, Value,
+    Band, BandKind, Change, Event, EventId, Fate, Field, LogEntry, NodeId, Operation, Order,
+    Outcome, Point, Power, Role, Run, RunError, Value,
     columns::ColumnReader,
     encode::MAGIC,
     header::{ColumnSize, Header, Shape, ShapeField},
@@ -153,6 +153,7 @@ impl<'a> Decoder<'a> {
             operations: operations.map(|_| self.operation()).collect::<Decoded<_>>()?,
             violations: header.violations,
             truncated: header.truncated,
+            explanation: header.explanation,
             totals: header.totals,
         })
     }
@@ -265,6 +266,9 @@ impl<'a> Decoder<'a> {
         let outcome = variant(&OUTCOMES, self.byte("operation.outcome")?, "operation.outcome")?;
         let point = self.plain("operation.point")?;
         let index = self.delta("operation.index", NodeId(0))?;
+        // Recordings of release 0.3.1 lack this column.
+        let has_order = self.count("operation.order") > 0;
+        let order = if has_order { self.delta("operation.order", NodeId(0))? } else { 0 };
         let count = self.plain("operation.key-count")?;
         let mut keys = Vec::new();
         for _ in 0..count {
@@ -282,6 +286,7 @@ impl<'a> Decoder<'a> {
             outcome,
             answer: self.string(answer, "operation.answer")?,
             point: after(point).map(|at| Point { at, index }),
+            order: order.checked_sub(1).map(Order),
         })
     }
 }

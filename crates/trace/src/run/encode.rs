@@ -72,6 +72,7 @@ impl Run {
             origin: self.origin_ms,
             nodes: self.nodes.clone(),
             truncated: self.truncated.clone(),
+            explanation: self.explanation.clone(),
             totals: self.totals,
             shapes: encoder.shapes_in_order(),
             violations: violations
@@ -195,7 +196,7 @@ impl Encoder {
     }
 
     fn operation(&mut self, operation: &Operation) {
-        let Operation { client, number, from, to, outcome, point, .. } = operation;
+        let Operation { client, number, from, to, outcome, point, order, .. } = operation;
         let text = self.string(&operation.text);
         let answer = self.string(&operation.answer);
         let after = |at: Option<u64>| at.map_or(0, |at| at.saturating_sub(*from) + 1);
@@ -208,6 +209,7 @@ impl Encoder {
         self.column("operation.outcome").byte(*outcome as u8);
         self.column("operation.point").plain(after(point.map(|point| point.at)));
         self.column("operation.index").delta(0, point.map_or(0, |point| point.index));
+        self.column("operation.order").delta(0, order.map_or(0, |order| order.0.saturating_add(1)));
         self.column("operation.key-count").plain(operation.keys.len() as u64);
         for key in &operation.keys {
             let key = self.string(key);

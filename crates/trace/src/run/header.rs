@@ -16,6 +16,8 @@ pub(super) struct Header {
     pub(super) nodes: Vec<Node>,
     pub(super) truncated: Option<String>,
     #[serde(default)]
+    pub(super) explanation: Option<String>,
+    #[serde(default)]
     pub(super) totals: Option<Totals>,
     pub(super) shapes: Vec<Shape>,
     pub(super) violations: Vec<Violation>,

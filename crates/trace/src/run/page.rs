@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Clock, Run, RunDecodeError};
 
 /// The import name and source of each viewer module.
-const MODULES: [(&str, &str); 28] = [
+const MODULES: [(&str, &str); 32] = [
     ("viewer/base.js", include_str!("../../viewer/base.js")),
     ("viewer/decode.js", include_str!("../../viewer/decode.js")),
     ("viewer/times.js", include_str!("../../viewer/times.js")),
@@ -36,6 +36,10 @@ const MODULES: [(&str, &str); 28] = [
     ("viewer/pointer.js", include_str!("../../viewer/pointer.js")),
     ("viewer/link.js", include_str!("../../viewer/link.js")),
     ("viewer/keys.js", include_str!("../../viewer/keys.js")),
+    ("viewer/faults.js", include_str!("../../viewer/faults.js")),
+    ("viewer/labels.js", include_str!("../../viewer/labels.js")),
+    ("viewer/operations.js", include_str!("../../viewer/operations.js")),
+    ("viewer/live-panel.js", include_str!("../../viewer/live-panel.js")),
     ("viewer/live.js", include_str!("../../viewer/live.js")),
     ("viewer/main.js", include_str!("../../viewer/main.js")),
 ];

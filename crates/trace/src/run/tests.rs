@@ -87,6 +87,7 @@ fn full() -> Run {
             outcome,
             answer: text("done"),
             point: to.map(|at| Point { at, index: 4 }),
+            order: to.map(super::Order::of_read),
         });
     }
     run.violations.push(Violation {
@@ -96,7 +97,8 @@ fn full() -> Run {
         operations: vec![1],
         ..Violation::new(9, "linearizable", "</script>")
     });
-    run.totals = Some(Totals { clients: 1, events: 7 });
+    run.totals = Some(Totals { clients: 1 });
+    run.explanation = Some("a slow clock".to_owned());
     run
 }
 

@@ -16,6 +16,10 @@ const RUN: &[u8] = include_bytes!("example/two-leaders.run");
 
 const PAGE: &str = "two-leaders.html";
 
+const TWO_LEADERS_EXPLANATION: &str = "\
+    Two servers lead in one term: each half of the cluster has a leader of its own.\n\
+    The cluster has a planted bug: it counts two of four servers as a majority.";
+
 const STALE_READ: &str = include_str!("example/stale-read.plan");
 
 /// A bundled example failure.
@@ -27,12 +31,17 @@ pub(super) enum Example {
     StaleRead,
 }
 
-/// Parses the plan of the `stale-read` example. Unless `is_quiet` is set, also prints the comment
-/// at the top of the plan.
+/// The comment at the top of the plan of the `stale-read` example.
+pub(super) fn stale_read_explanation() -> String {
+    let lines: Vec<_> = STALE_READ.lines().map_while(|line| line.strip_prefix("# ")).collect();
+    lines.join("\n")
+}
+
+/// Parses the plan of the `stale-read` example. Unless `is_quiet` is set, also prints its
+/// explanation.
 pub(super) fn stale_read(is_quiet: bool) -> Result<Scenario, String> {
     if !is_quiet {
-        let lines: Vec<_> = STALE_READ.lines().map_while(|line| line.strip_prefix("# ")).collect();
-        println!("{}\n", lines.join("\n"));
+        println!("{}\n", stale_read_explanation());
     }
     STALE_READ.parse().map_err(|error| format!("the example cannot be read: {error}"))
 }
@@ -41,9 +50,9 @@ pub(super) fn stale_read(is_quiet: bool) -> Result<Scenario, String> {
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
-    plan_files::write_page(path, &run)?;
-    println!("Two servers lead in one term: each half of the cluster has a leader of its own.");
-    println!("The cluster has a planted bug: it counts two of four servers as a majority.");
+    let explanation = Some(TWO_LEADERS_EXPLANATION.to_owned());
+    plan_files::write_page(path, &Run { explanation, ..run })?;
+    println!("{TWO_LEADERS_EXPLANATION}");
     println!("wrote {}: open it in a browser", path.display());
     Ok(ExitCode::SUCCESS)
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{Instant, MemberId};
-use kvraft_trace::run::{Band, BandKind, Change, Event, Power};
+use kvraft_trace::run::{Band, BandKind, Change, Event, Power, describe_cuts};
 
 use super::Recording;
 use crate::{
@@ -78,7 +78,7 @@ impl Recording {
         let mut cut = cuts(world);
         for id in world.servers.keys() {
             let end = Endpoint::Server(*id);
-            self.set(world.now, end, BandKind::Partition, cut.remove(&end));
+            self.set(world.now, end, BandKind::Partition, cut.remove(&id.0));
             self.set(world.now, end, BandKind::Link, clogs(&world.network, end, world.now));
         }
     }
@@ -122,46 +122,19 @@ fn describe_clock_fault(server: &Server) -> Option<String> {
     (rate != RATE_PPM).then(|| format!("clock at {} %", rate / 10_000))
 }
 
-/// Describes the partitions while naming as few servers as possible. It repeatedly picks the server
-/// with the most blocked links that are not yet described.
-fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
-    let ends: Vec<Endpoint> = world.servers.keys().map(|id| Endpoint::Server(*id)).collect();
-    let pairs = ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to)));
-    let is_closed =
-        |(from, to): &(Endpoint, Endpoint)| from != to && world.network.is_blocked(*from, *to);
-    let mut closed: BTreeSet<(Endpoint, Endpoint)> = pairs.filter(is_closed).collect();
-    let mut named = BTreeMap::new();
-    while !closed.is_empty() {
-        let links = |end: &Endpoint| closed.iter().filter(|(f, t)| f == end || t == end).count();
-        let worst = ends.iter().rev().max_by_key(|end| links(end));
-        let worst = *worst.expect("a blocked link has endpoints");
-        let to: BTreeSet<_> = closed.iter().filter(|l| l.0 == worst).map(|l| l.1).collect();
-        let from: BTreeSet<_> = closed.iter().filter(|l| l.1 == worst).map(|l| l.0).collect();
-        closed.retain(|(f, t)| *f != worst && *t != worst);
-        named.insert(worst, describe_cut(&to, &from));
+/// Describes the partitions, by server number.
+fn cuts(world: &World) -> BTreeMap<u64, String> {
+    let ids = || world.servers.keys().copied();
+    let pairs = ids().flat_map(|from| ids().map(move |to| (from, to)));
+    let is_blocked = |(from, to): &(MemberId, MemberId)| {
+        from != to && world.network.is_blocked(Endpoint::Server(*from), Endpoint::Server(*to))
+    };
+    let blocked = pairs.filter(is_blocked).map(|(from, to)| (from.0, to.0));
+    let mut described = describe_cuts(blocked.collect());
+    for id in ids().filter(|id| world.network.is_offline(Endpoint::Server(*id))) {
+        described.insert(id.0, "cut off from all servers and clients".to_owned());
     }
-    for end in ends {
-        if world.network.is_offline(end) {
-            named.insert(end, "cut off from all servers and clients".to_owned());
-        }
-    }
-    named
-}
-
-/// The viewer's picture of the cluster parses this text.
-fn describe_cut(to: &BTreeSet<Endpoint>, from: &BTreeSet<Endpoint>) -> String {
-    let mut said = Vec::new();
-    let both: BTreeSet<_> = to & from;
-    let groups = [
-        ("cut off from", both.clone()),
-        ("cannot reach", to - &both),
-        ("receives nothing from", from - &both),
-    ];
-    for (what, group) in groups.into_iter().filter(|(_, group)| !group.is_empty()) {
-        let names: Vec<_> = group.iter().map(ToString::to_string).collect();
-        said.push(format!("{what} {}", names.join(" ")));
-    }
-    said.join(", ")
+    described
 }
 
 fn clogs(network: &Network, end: Endpoint, now: Instant) -> Option<String> {

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kvraft_history::{
-    Action, Condition, HistoryEvent, OpName, Operation, Outcome, Place,
+    Action, Condition, HistoryEvent, OpName, Operation, Outcome, Place, Role,
     words::{STALE, describe_operation, describe_seen, word},
 };
-use kvraft_trace::run::{NodeId, Operation as Shown, Outcome as ShownOutcome, Point};
+use kvraft_trace::run::{NodeId, Operation as Shown, Order, Outcome as ShownOutcome, Point};
 
 use crate::{network::Endpoint, world::World};
 
@@ -38,7 +38,12 @@ pub(super) fn of(
     }
     for (name, place) in places {
         if let Some(number) = numbers.get(&name) {
-            shown[*number].point = point(&shown[*number], place, committed_at);
+            let operation = &mut shown[*number];
+            operation.point = point(operation, place, committed_at);
+            operation.order = operation.point.map(|point| match place.role {
+                Role::Executed => Order::of_write(point.index),
+                Role::Looked => Order::of_read(point.index),
+            });
         }
     }
     shown
@@ -55,6 +60,7 @@ fn invoked(client: NodeId, number: u64, from: u64, operation: &Operation) -> Sho
         outcome: ShownOutcome::Unknown,
         answer: "".into(),
         point: None,
+        order: None,
     }
 }
 
@@ -71,14 +77,15 @@ fn complete(shown: &mut Shown, at: u64, outcome: &Outcome) {
 
 /// The linearization point: the time at which the operation's entry was first known to be
 /// committed, clamped between request and response. For a read, the entry is the last one that its
-/// server had applied.
+/// server had applied. A write can take effect after its client has given up.
 fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     if shown.text.starts_with(STALE) {
         return None; // A serializable read has no linearization point.
     }
     let slot = place.order.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
     let committed = slot.map_or(Some(0), |slot| committed_at.get(slot).copied())?;
-    let at = committed.max(shown.from).min(shown.to.unwrap_or(u64::MAX));
+    let answered_at = if shown.outcome == ShownOutcome::Unknown { None } else { shown.to };
+    let at = committed.max(shown.from).min(answered_at.unwrap_or(u64::MAX));
     Some(Point { at, index: place.order })
 }
 
