@@ -263,7 +263,7 @@ function unfold(folded) {
 }
 
 /** Records of a trace that say what is sent. */
-const MESSAGES = /(Sent|Committed)$|^(Put|Get)$/;
+const MESSAGES = /(Sent|Committed)$|^(Put|Get|LeaderFailOver)$/;
 
 /**
  * In a trace, a message is one record of what is sent, and one of the token that carries it. For each

@@ -94,6 +94,24 @@ function causeAtLeader(history, event, kind) {
     isHeard(one, /^AppendAnswer$/) && fieldOf(run, one, "MatchIndex") >= commit.at(event));
 }
 
+/**
+ * In a trace, the coordinator's part in an election: it notices a failure, and notifies a server,
+ * which then asks for votes. -1 if the event is no such step.
+ */
+function causeAtCoordinator(history, event, kind) {
+  const { run } = history;
+  if (kind === "LeaderFailOver") {
+    const failed = fieldOf(run, event, "FailedLeaderId");
+    return latest(history, event, (one) =>
+      kindOf(run, one) === "ServerFail" && fieldOf(run, one, "ServerId") === failed);
+  }
+  if (kind !== "PreVoteRequest") return -1;
+  // After a leader's message or the votes of an earlier campaign, the notification is not the reason.
+  const found = latest(history, event, (one) =>
+    isReceive(run, one) && /^(LeaderFailOver|Append|VoteAnswer)$/.test(kindOf(run, one)));
+  return found >= 0 && kindOf(run, found) === "LeaderFailOver" ? found : -1;
+}
+
 /** The event that `event` had to wait for; -1 if it began something. */
 function before(history, event) {
   const { run } = history;
@@ -104,6 +122,8 @@ function before(history, event) {
   const isTrace = run.clock === "logical";
   const cause = isTrace ? causeAtLeader(history, event, kind) : -1;
   if (cause >= 0) return cause;
+  const notice = isTrace ? causeAtCoordinator(history, event, kind) : -1;
+  if (notice >= 0) return notice;
   const table = isTrace ? AFTER_IN_TRACES : AFTER;
   const isOfAny = FOLLOWS_ANY.test(kind);
   if (!isOfAny && !Object.hasOwn(table, kind)) return -1;

@@ -1,7 +1,8 @@
 //! Command-line parsing.
 //!
 //! etcdctl users write `--endpoints` and `-w` before the subcommand. Here each subcommand declares
-//! its own flags, so a leading flag is moved after the subcommand.
+//! its own flags, so a leading flag is moved after the subcommand. `kvraft -n 5` and
+//! `kvraft -n 5 -t` need no subcommand.
 
 mod headings;
 mod hints;
@@ -28,6 +29,7 @@ use crate::{access, admin, common::connection::Common, daemons, data, keys, prom
     propagate_version = true,
     arg_required_else_help = true,
     after_help = "Begin with `kvraft cluster`, and `kvraft put KEY VALUE` in a second terminal.
+`kvraft -n 5` runs a cluster of five servers, and `kvraft -n 5 -t` simulates one.
 Flags such as --endpoints, --command-timeout and -w may also stand before the command."
 )]
 pub(crate) struct Arguments {
@@ -102,6 +104,7 @@ impl Command {
     pub(crate) fn is_stream(&self) -> bool {
         match self {
             Self::Backup(args) => args.continuous,
+            Self::Log(args) => args.follow,
             Self::Watch(_)
             | Self::Lease(_)
             | Self::Lock(_)
@@ -127,7 +130,7 @@ pub(crate) struct CompletionArgs {
 /// Parses the process arguments. Exits on a help request or a usage error.
 pub(crate) fn parse() -> Arguments {
     let words = insert_etcd_command(std::env::args_os().collect());
-    let words = arrange(&Arguments::command(), words);
+    let words = arrange(&Arguments::command(), expand_shorthand(words));
     let mut command = without_empty_variables(headings::group_commands(Arguments::command()));
     let parsed = command.try_get_matches_from_mut(&words).and_then(|mut matches| {
         Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
@@ -151,6 +154,22 @@ fn insert_etcd_command(mut words: Vec<OsString>) -> Vec<OsString> {
     let program = words.first().map(Path::new).and_then(Path::file_stem);
     if program == Some(OsStr::new("etcd")) {
         words.insert(1, "etcd".into());
+    }
+    words
+}
+
+/// Expands `kvraft -n 5` to `kvraft cluster -n 5`, and `kvraft -n 5 -t` to
+/// `kvraft sim --plain -n 5`. Other flags of those commands may follow.
+fn expand_shorthand(mut words: Vec<OsString>) -> Vec<OsString> {
+    let first = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
+    if first != "-t" && !first.starts_with("-n") {
+        return words;
+    }
+    if words.iter().any(|word| word == "-t") {
+        words.retain(|word| word != "-t");
+        words.splice(1..1, ["sim", "--plain"].map(OsString::from));
+    } else {
+        words.insert(1, "cluster".into());
     }
     words
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod cancel;
 pub(crate) mod client_settings;
+pub(crate) mod colours;
 pub(crate) mod config_file;
 pub(crate) mod connection;
 pub(crate) mod diagnosis;

@@ -176,7 +176,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
     let connection = args.common.connection.clone().or(settings.connection());
     let client = connect::connect(&args, &settings, &connection).await?;
     let pipelined = match args.ch_capacity.or(settings.ch_capacity) {
-        Some(capacity) => Some(Pipelined::start(&client, capacity, is_terminal).await?),
+        Some(capacity) => Some(Pipelined::start(&client, capacity).await?),
         None => None,
     };
     let editor = Editor::new(history)?;

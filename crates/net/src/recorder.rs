@@ -26,12 +26,22 @@ pub mod wire;
 pub use outbox::{BUFFER_SIZE_BYTES_MAX, Buffer, Outbox, skip_numbers};
 pub use sender::Sender;
 
-/// Formats a key or value for display. Long ones are truncated and marked as such.
+/// Formats a key or value for display. A byte that is not UTF-8 becomes `\xff`. Long ones are
+/// truncated and marked as such.
 #[must_use]
 pub fn text(bytes: &[u8]) -> String {
-    let cut = bytes.get(..TEXT_SIZE_BYTES_MAX);
-    let mut text = String::from_utf8_lossy(cut.unwrap_or(bytes)).into_owned();
-    if cut.is_some() {
+    let mut end = bytes.len().min(TEXT_SIZE_BYTES_MAX);
+    // Keep the last character whole. It has at most three continuation bytes.
+    let is_continuation = |at: usize| bytes.get(at).is_some_and(|byte| byte & 0xc0 == 0x80);
+    while end > TEXT_SIZE_BYTES_MAX - 3 && is_continuation(end) {
+        end -= 1;
+    }
+    let mut text = String::new();
+    for chunk in bytes[..end].utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    if end < bytes.len() {
         text.push_str(&format!("… ({} bytes)", bytes.len()));
     }
     text
@@ -39,3 +49,17 @@ pub fn text(bytes: &[u8]) -> String {
 
 /// Maximum bytes of a key or value in a record, since traces are meant for humans.
 const TEXT_SIZE_BYTES_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_keeps_characters_whole_and_invalid_bytes_distinct() {
+        assert_eq!(text(b"a\xff\xfe"), r"a\xff\xfe");
+        let longest = "a".repeat(TEXT_SIZE_BYTES_MAX);
+        assert_eq!(text(longest.as_bytes()), longest);
+        let start = &longest[1..];
+        assert_eq!(text(format!("{start}🔑").as_bytes()), format!("{start}… (259 bytes)"));
+    }
+}

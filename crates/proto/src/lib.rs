@@ -83,5 +83,8 @@ pub const METADATA_IDENTITY: &str = "kvraft-identity";
 /// response.
 pub const METADATA_TRACE: &str = "kvraft-trace";
 
+/// Metadata key of a client's name in traces, for a request that has no trace token yet.
+pub const METADATA_TRACE_NAME: &str = "kvraft-trace-name";
+
 #[cfg(test)]
 mod tests;

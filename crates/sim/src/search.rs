@@ -5,6 +5,7 @@
 //! plain seeds find 5. Longer searches are not measured.
 
 mod drill;
+mod plain;
 mod smaller;
 mod storm;
 mod swarm;

@@ -12,7 +12,7 @@ use std::{collections::VecDeque, fmt};
 
 use kvraft_base::Instant;
 
-use crate::network::Endpoint;
+use crate::{network::Endpoint, wording::shorten_numbers};
 
 /// The rolling hash of a trace, without the stored events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +79,7 @@ impl fmt::Display for TraceLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { number, at, node, kind, detail } = self;
         let node = node.map_or_else(|| "world".to_owned(), |node| node.to_string());
+        let detail = shorten_numbers(detail);
         let line = format!("{number:>8} {:>14} {node:<5} {kind:<12} {detail}", at.to_string());
         f.write_str(line.trim_end())
     }

@@ -6,7 +6,7 @@
 
 use std::fmt::Debug;
 
-use kvraft_base::{HardState, Index, MemberId, Members, Position};
+use kvraft_base::{HardState, Index, Instant, MemberId, Members, Position};
 
 /// Names a log entry: `entry 5 of term 2`.
 pub(crate) fn entry_name(position: Position) -> String {
@@ -67,6 +67,26 @@ pub(crate) fn brief(value: &dyn Debug) -> String {
         text.replace_range(end.., "…");
     }
     text
+}
+
+/// Replaces the numbers that mean nothing to a reader: the largest one, which stands for no limit,
+/// and random ones, of which only the first digits stay.
+pub(crate) fn shorten_numbers(text: &str) -> String {
+    const DIGIT_COUNT_MAX: usize = 15;
+    let mut reader = Reader { rest: text };
+    let mut short = String::new();
+    while !reader.rest.is_empty() {
+        let token = reader.take_token();
+        match token.parse::<u64>() {
+            Ok(u64::MAX) => short += "unlimited",
+            // The numbers in file names start with zeroes.
+            Ok(_) if token.len() > DIGIT_COUNT_MAX && !token.starts_with('0') => {
+                short += &format!("{}…", &token[..4]);
+            }
+            _ => short += token,
+        }
+    }
+    short
 }
 
 /// Rewords the values in a panic's message. The rest stays, so that it can be found in the code.
@@ -189,6 +209,11 @@ impl<'a> Reader<'a> {
             ("false", []) => "no".to_owned(),
             ("Some" | "Ok", [value]) => value.clone(),
             ("Err", [error]) => format!("error {error}"),
+            ("Instant", [nanos]) => match nanos.parse().map(Instant) {
+                Ok(time) if time != Instant::NEVER => time.to_string(),
+                _ => "never".to_owned(),
+            },
+            ("MemberId", [id]) if id.parse() == Ok(u64::MAX) => "unknown server".to_owned(),
             ("MemberId", [id]) => format!("server {id}"),
             ("Position", [term, index]) => format!("{} of {term}", index.replace("index", "entry")),
             (_, []) => words_of(name),
@@ -224,6 +249,13 @@ mod tests {
         assert_eq!(plain(&request), "vote request (last entry 3 of term 2, transfer no)");
         assert_eq!(plain(&[Some(MemberId(1)), None]), "(server 1, none)");
         assert_eq!(plain(&Duration::from_nanos(1_500)), "1.5µs");
+    }
+
+    #[test]
+    fn internal_numbers_become_words() {
+        assert_eq!(plain(&[Instant(1_500_000_000), Instant::NEVER]), "(1.500000s, never)");
+        let text = "limit 18446744073709551615, id 5701025096947284453, 0000000000000002.seg 42";
+        assert_eq!(shorten_numbers(text), "limit unlimited, id 5701…, 0000000000000002.seg 42");
     }
 
     #[test]

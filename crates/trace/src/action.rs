@@ -2,13 +2,20 @@
 //! those added by this implementation.
 //!
 //! An action's name is its variant name, and its body is a JSON object of the variant's fields in
-//! declaration order. Tools written for KVRaft (Go) traces can thus read ours. New fields come last
-//! and are omitted if unknown, so older bodies still parse.
+//! declaration order. New fields come last and are omitted if unknown, so older bodies still parse.
 //!
 //! These quirks of KVRaft (Go) are preserved: `Token` is `""` in a sent request (which is recorded
-//! before its token exists), `null` in a sent response, and base64 elsewhere. A cluster view is
+//! before its token exists), `null` in a sent response, and base64 elsewhere.
+//!
+//! `ClientId` is a client's name, or empty if the server does not know it. `Session` and `OpId`
+//! identify an operation, because a client's sequence numbers restart with each session. Session 0
+//! means that the request has no session.
+//!
+//! Traces of KVRaft (Go) and of release 0.3.1 differ in three ways, and are still read: they have
+//! no `Session`, so `ClientId` takes its place; an entry's kind is a number; and a cluster view is
 //! base64, with one byte per server.
 
+use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 
 /// An action of a node. Field names match the JSON body.
@@ -36,16 +43,31 @@ pub enum Action {
     /// A client was notified of a new leader.
     LeaderNodeUpdateRecvd { client_id: String, server_id: u64 },
     /// A client starts a put. Retries are not recorded.
-    Put { client_id: String, op_id: u64, key: String, value: String },
+    Put {
+        client_id: String,
+        op_id: u64,
+        key: String,
+        value: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+    },
     /// A client received the result of a put.
     PutResultRecvd {
         op_id: u64,
         key: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         client_id: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
     },
     /// A client starts a get.
-    Get { client_id: String, op_id: u64, key: String },
+    Get {
+        client_id: String,
+        op_id: u64,
+        key: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+    },
     /// A client received the result of a get.
     GetResultRecvd {
         op_id: u64,
@@ -53,6 +75,8 @@ pub enum Action {
         value: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         client_id: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
     },
 
     // Actions of the coordinator.
@@ -70,7 +94,7 @@ pub enum Action {
     LeaderRes { client_id: String, server_id: u64 },
     /// A server has failed.
     ServerFail { server_id: u64 },
-    /// The coordinator's new list of live servers, as base64 with one byte per server.
+    /// The coordinator's new list of live servers, such as `2, 3, 4`.
     NewClusterView { view: String },
     /// The coordinator requests the last position of a server's log.
     ServerLogStateRequest { server_id: u64, token: Option<String> },
@@ -119,7 +143,14 @@ pub enum Action {
     /// A new leader appends its initial no-op entry.
     NoOpRequest {},
     /// A server received a client's put.
-    PutRecvd { client_id: String, op_id: u64, key: String, value: String },
+    PutRecvd {
+        client_id: String,
+        op_id: u64,
+        key: String,
+        value: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+    },
     /// A put was committed and applied.
     PutCommitted {
         client_id: String,
@@ -128,11 +159,26 @@ pub enum Action {
         value: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<i64>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
     },
     /// A server received a client's get.
-    GetRecvd { client_id: String, op_id: u64, key: String },
+    GetRecvd {
+        client_id: String,
+        op_id: u64,
+        key: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+    },
     /// A get was served.
-    GetCommitted { client_id: String, op_id: u64, key: String, value: String },
+    GetCommitted {
+        client_id: String,
+        op_id: u64,
+        key: String,
+        value: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        session: Option<u64>,
+    },
     /// A leader sent an `AppendEntries` request, possibly without entries.
     AppendEntriesRequestSent(AppendRequest),
     /// A follower received an `AppendEntries` request.
@@ -227,25 +273,133 @@ pub struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Command {
-    /// 0: no-op, 1: put, 2: get. This implementation adds 3: delete, 4: other command, 5:
-    /// configuration.
-    pub kind: u64,
-    /// The key.
+    /// The kind of command.
+    pub kind: Kind,
+    /// The key of a put, get or deletion.
     pub key: String,
-    /// The value.
+    /// The value of a put, or else the description of the command if its kind and key omit
+    /// something.
     pub val: String,
     /// The client operation that issued the command.
+    #[serde(default, skip_serializing_if = "ClientInfo::is_empty")]
     pub client_info: ClientInfo,
+}
+
+/// The kind of a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Kind {
+    /// `No-Op`, `Put`, `Get`, `Delete`, `Members`, or the name of another request, such as `Txn`.
+    Name(String),
+    /// The form in older traces.
+    Number(u64),
+}
+
+impl Default for Kind {
+    fn default() -> Self {
+        Self::from("No-Op")
+    }
+}
+
+impl From<&str> for Kind {
+    fn from(name: &str) -> Self {
+        Self::Name(name.to_owned())
+    }
+}
+
+impl Kind {
+    fn name(&self) -> &str {
+        match self {
+            Self::Name(name) => name,
+            Self::Number(0) => "No-Op",
+            Self::Number(1) => "Put",
+            Self::Number(2) => "Get",
+            Self::Number(3) => "Delete",
+            Self::Number(5) => "Members",
+            Self::Number(_) => "Command",
+        }
+    }
+}
+
+impl Command {
+    /// Creates a command without a key from a description that starts with its name, such as
+    /// `Compact(7)`.
+    #[must_use]
+    pub fn described(description: String) -> Self {
+        let name = description.split(['(', ' ']).next().unwrap_or_default();
+        Self { kind: name.into(), val: description, ..Self::default() }
+    }
+
+    /// Formats the command as `kvraft log` does: `Put(k,v)`.
+    pub(crate) fn text(&self) -> String {
+        let Self { kind, key, val, .. } = self;
+        match kind.name() {
+            "Put" => format!("Put({key},{val})"),
+            _ if !val.is_empty() => {
+                val.rsplit_once(" session=").map_or(val.as_str(), |(text, _)| text).to_owned()
+            }
+            name @ ("Get" | "Delete") => format!("{name}({key})"),
+            name => name.to_owned(),
+        }
+    }
 }
 
 /// Identifies a client operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClientInfo {
-    /// The client id; empty if there is no client.
+    /// Set only in older traces, because a log entry does not contain its client's name.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub client_id: String,
     /// The operation's sequence number.
     pub op_id: u64,
+    /// The client's session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<u64>,
+}
+
+impl ClientInfo {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(crate) fn operation(&self) -> Option<OperationId> {
+        OperationId::new(&self.client_id, self.session, self.op_id)
+    }
+}
+
+/// Identifies an operation in the records of all nodes, even if only some have the older format.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct OperationId {
+    pub(crate) session: String,
+    pub(crate) number: u64,
+}
+
+impl OperationId {
+    /// Returns `None` for a request without a session.
+    fn new(client_id: &str, session: Option<u64>, number: u64) -> Option<Self> {
+        let session = match session {
+            Some(0) => return None,
+            Some(session) => session.to_string(),
+            None if client_id.is_empty() => return None,
+            None => client_id.to_owned(),
+        };
+        Some(Self { session, number })
+    }
+}
+
+/// Formats a cluster view: `2, 3, 4`.
+#[must_use]
+pub fn format_view(ids: impl IntoIterator<Item = u64>) -> String {
+    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Converts the cluster view of an older trace to the current form. Any other view stays.
+pub(crate) fn readable_view(view: &str) -> String {
+    match base64::engine::general_purpose::STANDARD.decode(view) {
+        Ok(ids) if view.parse::<u64>().is_err() => format_view(ids.into_iter().map(u64::from)),
+        _ => view.to_owned(),
+    }
 }
 
 /// An `AppendEntries` response.
@@ -300,6 +454,21 @@ pub struct VoteResponse {
 }
 
 impl Action {
+    /// The operation that this action starts, commits or completes, if the record identifies it.
+    pub(crate) fn operation(&self) -> Option<OperationId> {
+        match self {
+            Self::Put { client_id, session, op_id, .. }
+            | Self::Get { client_id, session, op_id, .. }
+            | Self::PutCommitted { client_id, session, op_id, .. }
+            | Self::GetCommitted { client_id, session, op_id, .. }
+            | Self::PutResultRecvd { client_id: Some(client_id), session, op_id, .. }
+            | Self::GetResultRecvd { client_id: Some(client_id), session, op_id, .. } => {
+                OperationId::new(client_id, *session, *op_id)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the name and body in log format.
     #[must_use]
     pub(crate) fn to_parts(&self) -> (String, String) {

@@ -6,6 +6,7 @@
 //! state that it recorded. From run to trace, clocks are derived from causes.
 
 mod from_log;
+mod logs;
 mod named;
 mod states;
 mod to_log;

@@ -32,10 +32,27 @@ pub const WINDOW_EVENTS_MAX: usize = 5_000;
 fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: &Record) {
     let Record { trace_id, tag, body, .. } = record;
     // Writing to a string cannot fail.
-    let _ = match tag.as_ref() {
-        FOREIGN => writeln!(text, "{host} {clock}\n{}", foreign_text(body)),
-        tag => writeln!(text, "{host} {clock}\n{trace_id} {tag} {body}"),
+    let _ = writeln!(text, "{host} {clock}");
+    let event = match tag.as_ref() {
+        FOREIGN => foreign_text(body),
+        tag => format!("{trace_id} {tag} {body}"),
     };
+    for character in event.chars() {
+        if needs_escape(character) {
+            // Such a character can only be in a JSON string, where the escape means the same.
+            let _ = write!(text, "\\u{:04x}", u32::from(character));
+        } else {
+            text.push(character);
+        }
+    }
+    text.push('\n');
+}
+
+/// Whether JSON allows the character in a string, although it would end or reorder the line.
+/// ShiViz's regular expression ends a line at U+2028 and U+2029, and then reads the rest of the
+/// value as another record.
+fn needs_escape(character: char) -> bool {
+    matches!(character, '\u{7f}'..='\u{9f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Formats the whole log with unchanged clocks, as in `shiviz_output.log`.

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use kvraft_base::Escaped;
+
 use crate::run::{Clock, Event, Fate, Outcome, Run};
 
 /// Renders the run, starting with its violations.
@@ -39,6 +41,7 @@ pub fn write(run: &Run) -> String {
         let name = &run.nodes[usize::from(operation.client.0)].name;
         let crate::run::Operation { number, text: request, answer, .. } = operation;
         let when = format!("{} to {to}", time(run, operation.from));
+        let [name, request, answer] = [&**name, request, answer].map(escaped);
         put(&mut text, format_args!("{when}  {name}  {number}. {request}: {outcome} {answer}\n"));
     }
     text
@@ -51,7 +54,7 @@ fn line(run: &Run, number: usize, event: &Event, width: usize, text: &mut String
     let at = time(run, event.at);
     put(text, format_args!("{number:>7} {at:>12} {:depth$}{name:<width$} {}", "", event.kind));
     for field in &event.fields {
-        put(text, format_args!(" {}={}", field.name, field.value));
+        put(text, format_args!(" {}={}", escaped(&field.name), escaped(&field.value.to_string())));
     }
     if let Some(cause) = event.cause {
         put(text, format_args!(" ← {}", cause.0));
@@ -60,6 +63,11 @@ fn line(run: &Run, number: usize, event: &Event, width: usize, text: &mut String
         text.push_str(" (lost)");
     }
     text.push('\n');
+}
+
+/// Keeps a key or value from breaking its line, or from controlling the terminal.
+fn escaped(text: &str) -> Escaped<'_> {
+    Escaped(text.as_bytes())
 }
 
 fn time(run: &Run, at: u64) -> String {

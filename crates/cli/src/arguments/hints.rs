@@ -30,7 +30,7 @@ pub(super) fn add(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let words: Vec<&str> = words.iter().skip(1).map(|word| word.to_str().unwrap_or("")).collect();
     let advice = match error.kind() {
         ErrorKind::InvalidSubcommand => for_foreign_command(&error, &words),
-        ErrorKind::UnknownArgument => for_setting(&error, &words).or_else(|| for_size(&words)),
+        ErrorKind::UnknownArgument => for_setting(&error, &words),
         ErrorKind::MissingRequiredArgument => for_number(&words),
         _ => None,
     };
@@ -60,20 +60,6 @@ fn for_setting(error: &clap::Error, words: &[&str]) -> Option<String> {
     let name = flag.strip_prefix("--")?;
     let setting = kvraft_server::Setting::all().find(|setting| setting.key == name)?;
     Some(format!("use `--set {}=VALUE`", setting.path))
-}
-
-/// Advice for `kvraft -n COUNT`, which `-t` turns into a simulation.
-fn for_size(words: &[&str]) -> Option<String> {
-    if !words.first()?.starts_with("-n") && words[0] != "-t" {
-        return None;
-    }
-    let numbers = words.iter().map(|word| word.trim_start_matches("-n").trim_start_matches('='));
-    let count = numbers.filter_map(|word| word.parse::<u8>().ok()).next().unwrap_or(3);
-    Some(if words.contains(&"-t") {
-        format!("`kvraft sim -n {count}` simulates the servers, with faults")
-    } else {
-        format!("`kvraft cluster -n {count}` runs the servers")
-    })
 }
 
 /// Advice for `kvraft server 1` and `kvraft client 1` without their settings.

@@ -13,6 +13,7 @@ use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::{CoordConfig, CoordServer, LogFormat, parse_listen_address};
 
 use crate::common::{
+    colours,
     config_file::{self, ConfigArgs, overlay},
     connection::parse_service,
     panics,
@@ -78,7 +79,7 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
 
 /// Prints a line without blocking, even if standard output is not read.
 fn print_line(line: &str) {
-    kvraft_server::stdout().line(line);
+    kvraft_server::stdout().line(&colours::highlight(line));
 }
 
 /// Merges the flags and the configuration file. Flags take precedence.

@@ -1,8 +1,10 @@
 //! `kvraft log DIR`: prints a server's journal, one entry per line, and reports corruption.
 
+mod follow;
+
 use std::{
     io::{self, BufWriter, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
@@ -13,6 +15,7 @@ use kvraft_kv::{AuthRequest, Command, Request};
 use kvraft_server::RealDisk;
 use kvraft_store::DumpItem;
 
+use self::follow::Follower;
 use crate::output::check_written;
 
 /// Print the entries of a server's Raft log, and report damaged parts
@@ -22,6 +25,7 @@ use crate::output::check_written;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft log ./data/server-1/data
+  kvraft log ./data/server-1/data --follow
   kvraft log ./data/server-1/data | tail -n 1
       25. Term=1, Index=25, Entry=Put(k12,val12)")]
 pub(crate) struct LogArgs {
@@ -30,15 +34,33 @@ pub(crate) struct LogArgs {
     /// Print every field of puts, deletions and transactions, and do not shorten values
     #[arg(long)]
     full: bool,
+    /// Keep printing new and replaced entries until Ctrl-C, also while the server restarts
+    #[arg(short, long)]
+    pub(crate) follow: bool,
 }
 
 pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     refuse_folder_above(&args.dir)?;
-    let disk = RealDisk::inspect(&args.dir)?;
     let mut printer = Printer::new(BufWriter::new(io::stdout().lock()), args.full);
-    kvraft_store::dump(&disk, &mut |item| printer.print_item(&item))
-        .with_context(|| format!("cannot read the log in {}", args.dir.display()))?;
-    printer.finish()
+    let mut follower = Follower::new(args.full);
+    dump(&args.dir, &mut |item| {
+        printer.print_item(&item);
+        follower.on_printed(&item);
+    })?;
+    let code = printer.finish()?;
+    if args.follow {
+        follower.run(&args.dir)?;
+    }
+    Ok(code)
+}
+
+fn dump(dir: &Path, visit: &mut dyn FnMut(DumpItem)) -> Result<()> {
+    kvraft_store::dump(&RealDisk::inspect(dir)?, visit)
+        .with_context(|| format!("cannot read the log in {}", dir.display()))
+}
+
+fn replaced_line(first: Index) -> String {
+    format!("(entries from index {first} on are replaced)")
 }
 
 /// Prints journal items until a write fails.
@@ -91,7 +113,7 @@ impl<W: Write> Printer<W> {
                 self.end_part(gap || unknown, path);
                 self.batch_last = Some(*sequence);
                 if let Some(first) = truncate_from {
-                    self.line(&format!("(entries from index {first} on are replaced)"));
+                    self.line(&replaced_line(*first));
                     self.last = *prev;
                 }
             }

@@ -22,14 +22,11 @@ pub(super) struct Pipelined {
 impl Pipelined {
     /// Starts a pipeline with at most `capacity` operations in flight. Results are coloured at a
     /// terminal.
-    pub(super) async fn start(
-        client: &Client,
-        capacity: NonZeroUsize,
-        is_terminal: bool,
-    ) -> Result<Self> {
+    pub(super) async fn start(client: &Client, capacity: NonZeroUsize) -> Result<Self> {
         let (pipeline, results) = client.pipeline(capacity).await?;
         let (count, printed) = watch::channel((0, 0));
-        let printing = tokio::spawn(print_all(results, count, is_terminal));
+        let printing =
+            tokio::spawn(print_all(results, count, crate::common::colours::is_enabled()));
         Ok(Self { pipeline, last: OpId::ZERO, printed, printing })
     }
 

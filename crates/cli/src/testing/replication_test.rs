@@ -4,7 +4,7 @@
 //! Invariant: "Passed" is printed only after a check, and the first failed check ends the command
 //! with an error.
 
-use std::{io::IsTerminal as _, num::NonZeroUsize};
+use std::num::NonZeroUsize;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
@@ -12,8 +12,9 @@ use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
 use crate::{
     common::{
         client_settings::Settings,
+        colours,
         config_file::ConfigArgs,
-        connection::{Connection, TRACING_NAME, parse_service},
+        connection::{Connection, parse_service},
         suggestions::same_shell_flags,
     },
     output::print,
@@ -34,7 +35,7 @@ pub(crate) struct ReplicationTestArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
     /// This client's name in traces: one word, unique per client
-    #[arg(long, value_name = "NAME", default_value = TRACING_NAME)]
+    #[arg(long, value_name = "NAME", default_value = "replication-test")]
     tracing_identity: String,
     #[command(flatten)]
     connection: Connection,
@@ -135,7 +136,7 @@ impl Test {
 
 /// Prints a line, in green at a terminal, like KVRaft (Go).
 fn print_passed(line: &str) -> Result<()> {
-    let line = match std::io::stdout().is_terminal() {
+    let line = match colours::is_enabled() {
         true => format!("\x1b[32m{line}\x1b[0m\n"),
         false => format!("{line}\n"),
     };

@@ -31,6 +31,7 @@ use kvraft_sim::{
 use serde_json::{Value, json};
 
 use crate::common::{
+    colours,
     exit_codes::exit_code,
     units::{parse_seconds, parse_seconds_up_to},
 };
@@ -63,6 +64,7 @@ const FAILURE_COUNT_MAX: u64 = 5;
     after_help = "Examples:\n  \
         kvraft sim -n 5                    one run of five servers, seed drawn and printed\n  \
         kvraft sim -n 5 --seed 42          the same run again\n  \
+        kvraft sim -n 5 --plain            only puts, gets, crashes and disconnections\n  \
         kvraft sim -n 5 --only-faults crash,disconnect,partition --story   a run in 20 lines\n  \
         kvraft sim --seeds 0..1000 --jobs 2   a sweep; each seed draws its own cluster size\n  \
         kvraft sim --seeds 0..1000 --profile disk --faults=-power   some faults only\n  \
@@ -122,6 +124,10 @@ pub(crate) struct SimArgs {
         conflicts_with_all = ["profile", "faults", "plan", "example", "merge"]
     )]
     only_faults: Option<FaultKinds>,
+    /// Plain Raft: each server has one client, which puts and gets, and servers only crash and
+    /// disconnect. One run prints its story. `kvraft -n COUNT -t` is short for this
+    #[arg(long, conflicts_with_all = ["profile", "faults", "only_faults", "plan", "example", "merge"])]
+    plain: bool,
     /// Simulate only the I-th of N equal parts of the seeds, as in 1/4
     #[arg(long, value_name = "I/N", requires = "seeds", value_parser = shard::parse_shard)]
     shard: Option<shard::Shard>,
@@ -275,12 +281,12 @@ impl SimArgs {
     }
 
     /// Whether to use the fault-free default scenario: `--ui` is given without `--plan`,
-    /// `--profile`, `--faults`, `--only-faults`, `--clients` or `--seconds`.
+    /// `--plain`, `--profile`, `--faults`, `--only-faults`, `--clients` or `--seconds`.
     fn is_calm(&self) -> bool {
         let is_drawn =
             self.profile.is_some() || self.faults.is_some() || self.only_faults.is_some();
         let is_sized = self.clients.is_some() || self.seconds.is_some();
-        self.ui && self.plan.is_none() && !is_drawn && !is_sized
+        self.ui && self.plan.is_none() && !self.plain && !is_drawn && !is_sized
     }
 
     fn choices(&self, servers: Option<u64>, trace_line_count: usize) -> Choices {
@@ -295,8 +301,13 @@ impl SimArgs {
             ops_max: self.ops_max,
             first_phase: self.seconds.map(Duration::from_secs),
             faults: self.only_faults.map_or(faults, FaultChoice::only),
+            is_plain: self.plain,
             trace_line_count,
         }
+    }
+
+    fn tells_story(&self) -> bool {
+        self.story || self.plain
     }
 }
 
@@ -394,12 +405,9 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     if args.trace {
         print_lines(report);
     }
-    let fault_count = if args.story { story::print_story(report) } else { None };
-    if report.violation.is_none() {
-        // A complete story has listed the faults.
-        if fault_count.is_none() {
-            activity::print_injected(&counter);
-        }
+    let fault_count = print_faults(args, report, &counter);
+    // A plain run has no watches, backups or other clients for the checks to cover.
+    if report.violation.is_none() && !args.plain {
         activity::print_judged(&counter);
     }
     print_summary(report, fault_count, took);
@@ -408,6 +416,19 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
         println!("nothing to shrink: the run broke no rule");
     }
     Ok(exit_code(report.violation.is_some()))
+}
+
+/// Prints the story or the injected faults, and returns the number of faults in those lines.
+fn print_faults(args: &SimArgs, report: &Report, counter: activity::Counter<'_>) -> u64 {
+    let told = if args.tells_story() { story::print_story(report) } else { None };
+    // A story has no steps for some faults, such as lost messages.
+    if let Some(count @ 1..) = told {
+        return count as u64;
+    }
+    if report.violation.is_none() {
+        activity::print_injected(counter);
+    }
+    activity::injected_count(counter)
 }
 
 /// Runs the scenario, and writes the requested page and traces.
@@ -468,7 +489,7 @@ fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<Exit
         found.tried_count, found.took
     );
     print!("{}", found.report.scenario);
-    if args.story {
+    if args.tells_story() {
         println!("\nits story:");
         story::print_story(&found.report);
     }
@@ -485,7 +506,7 @@ fn json_of(args: &SimArgs, replay: String, report: &Report) -> Value {
         "check": report.violation.as_ref().map(|violation| violation.check.name()),
         "detail": report.violation.as_ref().map(Violation::message),
         "replay": replay,
-        "profile": args.profile(),
+        "profile": if args.plain { "plain" } else { args.profile() },
         "servers": report.scenario.config.servers,
         "events": report.event_count,
         "operations": report.operation_count,
@@ -496,7 +517,7 @@ fn json_of(args: &SimArgs, replay: String, report: &Report) -> Value {
 
 fn print_lines(report: &Report) {
     for line in &report.last_events {
-        println!("{line}");
+        println!("{}", colours::highlight(line));
     }
     if !report.blamed.is_empty() {
         println!("\noperations involved in the violation:");
@@ -511,15 +532,9 @@ fn counted(count: impl ToString, noun: &str) -> String {
     format!("{count} {noun}{plural}")
 }
 
-/// `fault_count` is that of the story. Without one, only the plan is known, which also contains
-/// repairs and faults that had no effect.
-fn print_summary(report: &Report, fault_count: Option<usize>, took: Duration) {
+fn print_summary(report: &Report, fault_count: u64, took: Duration) {
     let plan = &report.scenario.plan;
-    let faults = match (fault_count, plan.faults().len()) {
-        (Some(count), _) | (None, count @ 0) => counted(count, "fault"),
-        (None, 1) => "1 planned fault or repair".to_owned(),
-        (None, count) => format!("{count} planned faults and repairs"),
-    };
+    let faults = counted(fault_count, "fault");
     println!(
         "{}, {}, {faults}: {} ({} answered, {} failed, {} unknown), {} {} committed, {}, {} in \
          {:.1} s of virtual time ({:.2} s)",
@@ -549,6 +564,9 @@ fn replay_command(choices: Choices, seed: u64) -> String {
     command.push_str(&format!(" -n {servers}"));
     if let Some(clients) = choices.clients {
         command.push_str(&format!(" --clients {clients}"));
+    }
+    if choices.is_plain {
+        command.push_str(" --plain");
     }
     if choices.ops_max != Choices::default().ops_max {
         command.push_str(&format!(" --ops-max {}", choices.ops_max));

@@ -15,7 +15,10 @@ use kvraft_trace::{
     shiviz, text, verify,
 };
 
-use crate::{common::exit_codes::exit_code, output::print};
+use crate::{
+    common::{colours, exit_codes::exit_code},
+    output::print,
+};
 
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
@@ -173,6 +176,7 @@ fn convert(args: &ConvertArgs, mut log: Log) -> Result<ExitCode> {
         }
         Format::Perfetto => perfetto::write(&as_run()?),
         Format::Html => kvraft_trace::run::page(&[&as_run()?]),
+        Format::Text if args.output.is_none() => colours::highlight(&text::write(&as_run()?)),
         Format::Text => text::write(&as_run()?),
         Format::Json => log.to_json_lines(),
     };

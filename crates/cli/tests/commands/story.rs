@@ -39,7 +39,17 @@ fn summary_counts_the_faults_of_the_story() {
     let kinds = text.lines().find_map(|line| line.strip_prefix("faults:")).unwrap();
     let count: u64 = kinds.split(' ').filter_map(|word| word.parse::<u64>().ok()).sum();
     assert!(text.contains(&format!("\n3 servers, 1 client, {count} faults: ")), "{text}");
-    assert!(sim(args).contains(" planned faults and repairs: "));
+}
+
+/// The first run has only faults that events trigger. The second has none that a story tells.
+#[test]
+fn summary_counts_the_injected_faults() {
+    for args in ["-n 3 --seed 3995423834", "--seed 1 --ops-max 5 --only-faults loss --story"] {
+        let text = sim(args);
+        let kinds = text.lines().find_map(|line| line.strip_prefix("injected:")).unwrap();
+        let count: u64 = kinds.split([' ', ',']).filter_map(|word| word.parse::<u64>().ok()).sum();
+        assert!(count > 1 && text.contains(&format!(", {count} faults: ")), "{text}");
+    }
 }
 
 #[test]
@@ -75,6 +85,10 @@ fn traces_and_stories_have_no_debug_syntax() {
         let text = sim(&format!("--seed {seed} --ops-max 10 --seconds 4 --trace --story"));
         assert!(text.contains("for its vote in term"), "seed {seed}");
         assert_eq!(text.lines().find(|line| has_debug_syntax(line)), None, "seed {seed}");
+        let is_internal = |word: &str| word.len() > 15 && !word.starts_with('0');
+        let events = text.rsplit_once("trace hash").unwrap().0;
+        let mut numbers = events.split(|it: char| !it.is_alphanumeric());
+        assert_eq!(numbers.find(|it| it.parse::<u64>().is_ok() && is_internal(it)), None);
     }
 }
 

@@ -8,7 +8,12 @@ use std::{
 
 use kvraft_ports::free_ports;
 
-use crate::{nodes::folder, readme::on_ports, shell::run_script, system::entries_in};
+use crate::{
+    nodes::folder,
+    readme::on_ports,
+    shell::{code_blocks, run_script, substitute},
+    system::{PAGE, entries_in},
+};
 
 /// Runs a script whose clusters have free ports, and returns its folder and its output.
 fn run(name: &str, script: &str) -> (PathBuf, String) {
@@ -35,26 +40,25 @@ fn common_log(root: &Path, count: u64) -> Vec<String> {
 /// election timeout leaves every election to the coordinator.
 #[test]
 fn coordinator_sees_a_partition_and_chooses_the_longest_log() {
-    let script = "
-        printed() { until grep -q \"$1\" cluster.log; do sleep 0.05; done; }
-        kvraft cluster -n 5 --proxy --coord --quiet --data-dir data \
-            --heartbeat-interval 1s --election-timeout 5m >cluster.log &
-        echo 'put color blue' | kvraft client --local --wait-for-all
-        kvraft cluster kill 2
-        kvraft cluster kill 3
-        printed 'View: 1, 4, 5,'
-        kvraft put color green --local
-        kvraft cluster partition 1,5
-        printed 'View: 4,'
-        kvraft cluster restart all
-        printed 'New leader: 4'
-        echo 'get color' | kvraft client --local >value
-        kvraft cluster heal --wait
-        kvraft cluster stop
+    let recipe = code_blocks(PAGE, "sh").into_iter().find(|it| it.contains("cluster kill 2"));
+    // The waits fix the order of the coordinator's lines.
+    let recipe = substitute(
+        &recipe.unwrap(),
+        &[
+            ("30s &", "5m --heartbeat-interval 1s --data-dir data >cluster.log &"),
+            ("kvraft put", "printed 'View: 1, 4, 5,'\nkvraft put"),
+            ("kvraft cluster restart all", "printed 'View: 4,'\nkvraft cluster restart all"),
+            ("echo 'get", "printed 'New leader: 4'\necho 'get"),
+        ],
+    );
+    let script = format!(
+        "printed() {{ until grep -q \"$1\" cluster.log; do sleep 0.05; done; }}
+        {recipe}
         wait $!
-        for n in 1 2 3 4 5; do kvraft log data/server-$n/data >$n.log; done";
-    let (root, _) = run("cluster-partition", script);
-    assert_eq!(read(&root, "value"), "color\ngreen\n");
+        for n in 1 2 3 4 5; do kvraft log data/server-$n/data >$n.log; done"
+    );
+    let (root, printed) = run("cluster-partition", &script);
+    assert!(printed.contains("color\ngreen\n"), "{printed}");
     let output = read(&root, "cluster.log");
     let (_, partitioned) = output.split_once("injected: partition").unwrap();
     let (partitioned, healed) = partitioned.split_once("New leader: 4\n").unwrap();
@@ -62,6 +66,9 @@ fn coordinator_sees_a_partition_and_chooses_the_longest_log() {
     let lines: Vec<&str> = lines.collect();
     for line in ["ServerClusterView: 2, 3, 4,", "Leader 1 failed: notifying server 4"] {
         assert!(lines.contains(&line), "{output}");
+    }
+    for line in code_blocks(PAGE, "text").last().unwrap().lines().filter(|line| *line != "...") {
+        assert!(output.contains(line), "{line} is not in:\n{output}");
     }
     assert_eq!(output.matches("notifying").count(), 1, "{output}");
     assert_eq!(output.matches("New leader").count(), 2, "{output}");
@@ -86,7 +93,8 @@ fn reconnected_server_catches_up_and_all_exit_cleanly() {
     assert!(common_log(&root, 3).iter().any(|entry| entry.ends_with("Put(color,green)")));
     let output = read(&root, "cluster.log");
     assert_eq!(output.matches(" stopped\n").count(), 3, "{output}");
-    for unwanted in ["ERROR", "panicked", "killing", "exited"] {
+    // By default, servers log no keys or values.
+    for unwanted in ["ERROR", "panicked", "killing", "exited", "color", "green"] {
         assert!(!output.contains(unwanted), "{output}");
     }
 }

@@ -3,6 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[cfg(target_os = "linux")]
+mod colours;
 #[path = "../support/evidence.rs"]
 mod evidence;
 #[cfg(target_os = "linux")]
@@ -10,6 +12,9 @@ mod local_cluster;
 #[expect(dead_code, reason = "the suite `commands` uses the other helpers")]
 #[path = "../support/nodes.rs"]
 mod nodes;
+#[expect(dead_code, reason = "the test passes its own ports instead of calling `main`")]
+#[path = "../../../client/examples/put_and_get.rs"]
+mod put_and_get;
 mod readme;
 mod restarts;
 mod scenarios;
@@ -18,3 +23,4 @@ mod service;
 mod shell;
 mod simulation;
 mod system;
+mod traces;

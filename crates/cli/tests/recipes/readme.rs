@@ -8,6 +8,7 @@ use crate::{
     nodes::{folder, run, success, text},
     shell::{code_blocks, repository_path, run_script, substitute},
     system::entries_in,
+    traces::assert_page_has_the_logs,
 };
 
 /// A part of each shell block of the README, in order.
@@ -15,7 +16,7 @@ const RECIPES: [&str; 8] = [START, "cargo test", RUN, FAIL, SIMULATION, SWEEP, T
 const START: &str = "cargo run --";
 const RUN: &str = "kvraft put greeting";
 const FAIL: &str = "kvraft cluster kill";
-const SIMULATION: &str = "--seed ";
+const SIMULATION: &str = "-n 5 -t";
 const SWEEP: &str = "--seeds ";
 const TRACE: &str = "kvraft cluster partition";
 const CHAOS: &str = "kvraft chaos";
@@ -98,7 +99,8 @@ fn without_duration(line: &str) -> &str {
 
 #[test]
 fn simulation_sample_matches_output() {
-    let printed = run_script(&folder("readme-simulation"), &recipe(SIMULATION));
+    let script = substitute(&recipe(SIMULATION), &[(START, "kvraft")]);
+    let printed = run_script(&folder("readme-simulation"), &script);
     let (totals, _) = printed.rsplit_once(" faults: ").unwrap();
     let faults = totals.rsplit(' ').next();
     let fault_count: u64 = faults.unwrap().parse().unwrap();
@@ -108,7 +110,7 @@ fn simulation_sample_matches_output() {
     for line in shown.lines().filter(|line| *line != "...").map(without_duration) {
         assert!(lines.any(|it| it == line), "copy the new sample into README.md:\n{printed}");
     }
-    for fault in ["crashes", "is disconnected", "partition"] {
+    for fault in ["crashes", "is disconnected", "leads term"] {
         assert!(shown.contains(fault), "the sample lacks {fault:?}: choose another seed");
     }
 }
@@ -125,7 +127,7 @@ fn sweep_and_plan_are_clean() {
 #[cfg(target_os = "linux")]
 #[test]
 fn trace_recipe_shows_one_notification_that_elects_its_server() {
-    let slow = "--quiet --heartbeat-interval 1s --election-timeout 5m";
+    let slow = "--quiet --data-dir data --heartbeat-interval 1s --election-timeout 5m";
     let script = substitute(&recipe(TRACE), &[("--quiet", slow)]) + "wait $!";
     let root = folder("readme-trace");
     let output = run_script(&root, &on_ports(&script, free_ports(12).unwrap()));
@@ -148,6 +150,9 @@ fn trace_recipe_shows_one_notification_that_elects_its_server() {
     let log = fs::read_to_string(root.join("shiviz_output.log")).unwrap();
     assert_eq!(log.matches("BecameLeader").count(), 2);
     assert!(log.contains("PutCommitted") && log.contains("client2") && !log.contains("TokenTrace"));
+    let directories =
+        [1, 2, 3, 4, 5].map(|id| (format!("server{id}"), format!("data/server-{id}/data")));
+    assert_page_has_the_logs(&root, &directories);
 }
 
 #[test]

@@ -1,13 +1,17 @@
 //! Acceptance tests of the coordinated service: starting it, its trace, failures, and replication.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, pin::pin};
+
+use kvraft_wait::{apply, bounded_test, until};
 
 use crate::{
-    shell::code_blocks,
-    system::{PAGE, System},
+    put_and_get::put_and_get,
+    shell::{code_blocks, repository_path},
+    system::{PAGE, System, entries_in},
 };
 
 const CLIENT: &str = "client 1";
+const FOLLOW: &str = "log kvraft-data-3 --follow";
 
 /// The results of the first `count` puts and gets of `puts-and-gets.txt`.
 fn results(count: usize) -> String {
@@ -112,10 +116,14 @@ fn service_survives_the_failure_of_a_minority() {
 
 #[test]
 fn leader_failure_after_k13_gives_the_output_of_the_manual() {
-    let [coordinator, entries] = &code_blocks(PAGE, "text")[..] else { panic!("two samples") };
+    let [_, coordinator, entries, ..] = &code_blocks(PAGE, "text")[..] else {
+        panic!("no samples")
+    };
+    assert!(code_blocks(PAGE, "sh").contains(&format!("kvraft {FOLLOW}\n")));
     for signal in ["INT", "KILL"] {
         let mut system = System::new("service-example", 5).without_timeouts();
         system.start_all();
+        system.start_command(FOLLOW);
         system.start(CLIENT);
         let input = system.read("samples/puts-and-gets.txt");
         let (before, after) = input.split_at(input.find("get k13").unwrap());
@@ -134,6 +142,10 @@ fn leader_failure_after_k13_gives_the_output_of_the_manual() {
             }
         }
         let mut log = system.common_log();
+        system.wait_for(FOLLOW, &format!("Index={},", log.len()));
+        let followed = system.stdout(FOLLOW);
+        assert_eq!(entries_in(&followed)[..log.len()], log);
+        assert_eq!(followed.matches("Put(k13,val13)").count(), 1, "{followed}");
         assert!(log.join("\n").contains(entries.trim_end()), "{log:#?}");
         log.retain(|entry| entry.contains("Put(") || entry.contains("Get("));
         // A busy machine can make the client repeat a request.
@@ -144,6 +156,54 @@ fn leader_failure_after_k13_gives_the_output_of_the_manual() {
             [put, format!("Term={get_term}, Entry=Get(k{number})")]
         });
         assert_eq!(log, expected.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn servers_print_each_command_and_its_replication() {
+    let mut system = System::new("service-commands", 3).without_timeouts();
+    system.start_all();
+    system.start(CLIENT);
+    // The first put may share its request with the entries of the cluster's start.
+    system.send(CLIENT, "put first 1\nput color blue\nget color\n");
+    system.finish(CLIENT);
+    system.run(&format!("user add alice:secret --coord {}", system.coordinator()));
+    let without_numbers = |text: &str| text.replace(char::is_numeric, "");
+    let printed = without_numbers(&system.stderr("server 1"));
+    for line in code_blocks(PAGE, "text")[0].lines() {
+        assert!(printed.contains(&without_numbers(line)), "{line} is not in:\n{printed}");
+    }
+    system.wait_for("server 1", "(Leader Get): received client command=Get(color)");
+    system.wait_for("server 2", "(Follower AppendEntries): Received AppendEntries={Term=1");
+    system.wait_for("server 2", ". Put(color,blue)");
+    assert!(!printed.contains("secret"), "{printed}");
+}
+
+#[apply(bounded_test)]
+async fn example_program_survives_a_failover() {
+    let source = fs::read_to_string(repository_path("crates/client/examples/put_and_get.rs"));
+    let unindented = |code: &str| code.lines().map(str::trim).collect::<String>();
+    assert!(unindented(&source.unwrap()).contains(&unindented(&code_blocks(PAGE, "rust")[0])));
+
+    let mut system = System::new("service-program", 3).without_timeouts();
+    system.start_all();
+    let addresses = [system.coordinator(), system.tracing_server()];
+    let mut program = pin!(put_and_get(&addresses[0], &addresses[1]));
+    tokio::select! {
+        ended = &mut program => panic!("the program ended before the failure: {ended:?}"),
+        () = until(async || system.stderr("server 2").contains("Put(k1,val1)")) => {}
+    }
+    system.stop("server 1", "KILL");
+    program.await.unwrap();
+    let log = system.common_log();
+    for entry in ["Term=1, Entry=Put(k0,val0)", "Term=2, Entry=Put(k9,val9)"] {
+        assert!(log.iter().any(|it| it == entry), "{entry} is not in {log:#?}");
+    }
+    system.stop("tracing-server", "INT");
+    let trace = system.read("trace_output.log");
+    for number in 0..10 {
+        let result = format!(r#""Key":"k{number}","Value":"val{number}","ClientId":"example""#);
+        assert_eq!(trace.matches(&result).count(), 1, "{result}");
     }
 }
 

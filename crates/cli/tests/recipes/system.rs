@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::Write as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -56,6 +56,19 @@ impl System {
         fs::write(&path, fs::read_to_string(&path).unwrap() + lines).unwrap();
     }
 
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(crate) fn tracing_server(&self) -> String {
+        format!("127.0.0.1:{}", self.base_port - 3)
+    }
+
+    /// The address at which the coordinator serves clients.
+    pub(crate) fn coordinator(&self) -> String {
+        format!("127.0.0.1:{}", self.base_port - 1)
+    }
+
     pub(crate) fn servers(&self) -> Vec<String> {
         (1..=self.server_count).map(|number| format!("server {number}")).collect()
     }
@@ -81,6 +94,15 @@ impl System {
         if name.starts_with("server") {
             command.args(["--base-port", &self.base_port.to_string()]);
         }
+        self.spawn(name, command);
+    }
+
+    /// Starts `kvraft` with the words of `line`, as a process of that name.
+    pub(crate) fn start_command(&mut self, line: &str) {
+        self.spawn(line, self.command(line));
+    }
+
+    fn spawn(&mut self, name: &str, mut command: Command) {
         let output = |stream| fs::File::create(self.root.join(format!("{name}.{stream}"))).unwrap();
         command.stdin(Stdio::piped()).stdout(output("out")).stderr(output("err"));
         self.processes.insert(name.to_owned(), Guard::spawn(&mut command).unwrap());

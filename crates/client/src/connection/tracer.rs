@@ -17,7 +17,7 @@ use std::{
 use kvraft_base::{ClientId, OpId};
 use kvraft_net::recorder::{Outbox, Sender, text};
 use kvraft_net::tls::TlsSettings;
-use kvraft_proto::METADATA_TRACE;
+use kvraft_proto::{METADATA_TRACE, METADATA_TRACE_NAME};
 use kvraft_trace::action::Action;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -83,12 +83,13 @@ impl Tracer {
 
     /// Records the start of an operation, before its first attempt.
     pub(crate) fn on_begin(&self, context: &mut TraceContext, (client, op): (ClientId, OpId)) {
-        let client_id = client.0.to_string();
+        let client_id = self.identity.clone();
+        let session = Some(client.0);
         let op_id = op.0;
         let key = context.key.clone();
         let action = match context.value.clone() {
-            Some(value) => Action::Put { client_id, op_id, key, value },
-            None => Action::Get { client_id, op_id, key },
+            Some(value) => Action::Put { client_id, op_id, key, value, session },
+            None => Action::Get { client_id, op_id, key, session },
         };
         context.trace = random_trace_id();
         self.outbox.with(|buffer| {
@@ -97,11 +98,13 @@ impl Tracer {
         });
     }
 
-    /// Adds a trace token to an outgoing request, once the tracing server has reported this
-    /// client's vector clock.
+    /// Adds a trace token to an outgoing request. Until the tracing server has reported this
+    /// client's vector clock, there is no token, and only the client's name is added.
     pub(crate) fn on_sent(&self, context: &TraceContext, metadata: &mut MetadataMap) {
         if let Some(token) = self.outbox.token(context.trace).and_then(|token| token.parse().ok()) {
             metadata.insert(METADATA_TRACE, token);
+        } else if let Ok(name) = self.identity.parse() {
+            metadata.insert(METADATA_TRACE_NAME, name);
         }
     }
 
@@ -134,13 +137,14 @@ impl Tracer {
         (client, op): (ClientId, OpId),
         value: Option<&[u8]>,
     ) {
-        let client_id = Some(client.0.to_string());
+        let client_id = Some(self.identity.clone());
+        let session = Some(client.0);
         let op_id = op.0;
         let key = context.key.clone();
         let value = value.map(text).unwrap_or_default();
         let action = match &context.value {
-            Some(_) => Action::PutResultRecvd { op_id, key, client_id },
-            None => Action::GetResultRecvd { op_id, key, value, client_id },
+            Some(_) => Action::PutResultRecvd { op_id, key, client_id, session },
+            None => Action::GetResultRecvd { op_id, key, value, client_id, session },
         };
         self.outbox.record(context.trace, &action);
     }

@@ -122,6 +122,12 @@ declare_settings! {
             help: "append each linearizable get of one key to the Raft log, where `kvraft log` \
                    shows it; a get then takes as long as a put",
         }
+        pub(crate) log_commands: bool as Sparse<Parsed> {
+            key: "log-commands",
+            default: false,
+            help: "log each client command and its replication, with keys and values; for learning \
+                   Raft, not for production",
+        }
         pub member_directory: bool as Sparse<Parsed> {
             key: "member-directory",
             default: false,

@@ -161,6 +161,9 @@ impl PeerEvents {
             if let Some(tracer) = &edge.tracer {
                 tracer.on_frame_received(peer, token, &payload);
             }
+            if let Some(log) = &edge.command_log {
+                log.on_frame_received(peer, &payload);
+            }
         }
         // If the driver's inbox is full, a control frame is dropped, so reject the forwarded
         // request in it. A bulk frame needs no rejection, because its delivery is retried.

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::os::contain::contain;
-pub(crate) use describe::{TracedGet, TracedPut};
+pub(crate) use describe::{Caller, TracedGet, TracedPut};
 
 /// The tracer of a server or a coordinator. Cheap to share.
 pub(crate) struct Tracer {

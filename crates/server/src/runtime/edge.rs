@@ -22,7 +22,9 @@ use parking_lot::Mutex;
 
 use crate::{
     config::ServerConfig,
-    observe::{audit::AuditLog, logs::hex, metrics::Metrics, tracer::Tracer},
+    observe::{
+        audit::AuditLog, command_log::CommandLog, logs::hex, metrics::Metrics, tracer::Tracer,
+    },
     peers::{Introduction, PeerNet, Peers, SendError},
     runtime::{
         delegation::Delegation,
@@ -52,6 +54,7 @@ pub(crate) struct ServerEdge {
     pub(crate) peers: OnceLock<PeerNet>,
     pub(crate) on_fatal: FatalHandler,
     pub(crate) tracer: Option<Arc<Tracer>>,
+    pub(crate) command_log: Option<CommandLog>,
     pub(crate) metrics: Arc<Metrics>,
     /// Set before any request is served, if the audit log is enabled.
     pub(crate) audit: OnceLock<Arc<AuditLog>>,
@@ -107,6 +110,7 @@ impl ServerEdge {
             peers: OnceLock::new(),
             on_fatal,
             tracer,
+            command_log: config.options.log_commands.then(CommandLog::default),
             metrics,
             audit: OnceLock::new(),
             scheduler: RequestScheduler::new(SchedulerOptions {
@@ -281,6 +285,9 @@ impl ServerEdge {
         kind: ConnectionKind,
         frame: Bytes,
     ) -> Result<(), NotSent> {
+        if self.command_log.is_some() {
+            CommandLog::on_frame_sent(to, &frame);
+        }
         let frame = match &self.tracer {
             Some(tracer) => tracer.on_frame_sent(to, frame),
             None => frame,
@@ -308,6 +315,9 @@ impl ServerEdge {
         }
         if let Some(tracer) = &self.tracer {
             tracer.on_event(event);
+        }
+        if let Some(log) = &self.command_log {
+            log.on_event(event);
         }
     }
 

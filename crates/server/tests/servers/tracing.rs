@@ -51,7 +51,8 @@ impl Client {
         let op_id = self.op;
         let key = key.to_owned();
         let value = value.to_owned();
-        let action = Action::Put { client_id, op_id, key: key.clone(), value: value.clone() };
+        let action =
+            Action::Put { client_id, op_id, key: key.clone(), value: value.clone(), session: None };
         self.record(&action);
         let (token, record) = self.tracer.generate_token(99);
         self.lines.push(record.to_json());
@@ -65,7 +66,7 @@ impl Client {
         let token = response.metadata().get(METADATA_TRACE).unwrap().to_str().unwrap();
         let token = Token::from_base64(token).unwrap();
         self.lines.push(self.tracer.receive_token(&token).to_json());
-        self.record(&Action::PutResultRecvd { op_id, key, client_id: None });
+        self.record(&Action::PutResultRecvd { op_id, key, client_id: None, session: None });
     }
 }
 

@@ -13,7 +13,7 @@ use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, LeaseReads};
 use kvraft_replica::{SNAPSHOT_CHUNK_BYTES, policy::Retention};
 use kvraft_store::Options;
 
-use super::{drill, storm};
+use super::{drill, plain, storm};
 use crate::{
     clock::RATE_PPM,
     network::NetworkConfig,
@@ -70,6 +70,9 @@ impl Scenario {
     /// Draws the scenario for a seed.
     #[must_use]
     pub fn draw(seed: u64, choices: Choices) -> Self {
+        if choices.is_plain {
+            return plain::draw(seed, choices);
+        }
         if let Some(storm) = storm::draw(seed, choices) {
             return storm;
         }

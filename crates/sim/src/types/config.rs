@@ -37,6 +37,9 @@ pub struct Choices {
     pub first_phase: Option<Duration>,
     /// The allowed faults.
     pub faults: FaultChoice,
+    /// Whether the run is plain Raft: only puts, gets, crashes and disconnections. `faults` is then
+    /// ignored.
+    pub is_plain: bool,
     /// The number of events kept as text for the report; 0 keeps none and is fastest.
     pub trace_line_count: usize,
 }
@@ -49,6 +52,7 @@ impl Default for Choices {
             ops_max: 60,
             first_phase: None,
             faults: FaultChoice::default(),
+            is_plain: false,
             trace_line_count: 0,
         }
     }

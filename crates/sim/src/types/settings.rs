@@ -92,6 +92,8 @@ settings! {
     "leave-broken": leave_broken: bool = false, "yes or no", |_| true;
     /// Whether the black-box linearizability search also checks this run's client history.
     "search": searched: bool = false, "yes or no", |_| true;
+    /// Whether an additional client sends each repaired server a write and a read.
+    "probe-servers": probes_servers: bool = true, "yes or no", |_| true;
     /// The number of operators that share the plan's membership changes.
     "operators": operators: u64 = 1, "1 to 8", |count| (1..=8).contains(count);
     /// The number of clients that watch.

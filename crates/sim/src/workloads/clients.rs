@@ -305,11 +305,10 @@ impl Clients {
         let ticket =
             world.ticket(id, move |world, reply| respond(world, id, (client, number), reply));
         world.trace.record(world.now, Some(Endpoint::Client(client)), "request", ticket.0, || {
-            format!(
-                "to s{id} ticket {ticket} {}, session {}",
-                plain(&attempt.request),
-                plain(&attempt.session_op)
-            )
+            let session =
+                attempt.session_op.map(|it| format!(", session {} op {}", it.client, it.op));
+            let what = attempt.request.describe();
+            format!("asks server{id}: {what} (ticket {ticket}{})", session.unwrap_or_default())
         });
         self.sent.insert((id, ticket), name);
         let by = world.identity(id, user_of(client));

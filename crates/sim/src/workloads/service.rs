@@ -17,8 +17,10 @@ use crate::{
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, TICK, World},
 };
 
-pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::<Service>::default()), ..Registration::EMPTY };
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| world.config.probes_servers.then(|| Box::<Service>::default() as _),
+    ..Registration::EMPTY
+};
 
 /// The number of attempts that the time limit allows for. Many may fail in a row: on a lossy
 /// network, up to one in three forwarded requests is lost.

@@ -19,10 +19,17 @@ fn bodies_match_the_go_format() {
     let view = Action::NewClusterView { view: "AgM=".into() };
     assert_eq!(written(&view), "NewClusterView {\"View\":\"AgM=\"}");
     let id = "1".to_owned();
-    let put = Action::Put { client_id: id, op_id: 27, key: "k13".into(), value: "val13".into() };
+    let put = Action::Put {
+        client_id: id,
+        op_id: 27,
+        key: "k13".into(),
+        value: "val13".into(),
+        session: None,
+    };
     assert_eq!(written(&put), r#"Put {"ClientId":"1","OpId":27,"Key":"k13","Value":"val13"}"#);
-    let client_info = ClientInfo { client_id: "1".into(), op_id: 27 };
-    let command = Command { kind: 1, key: "k13".into(), val: "val13".into(), client_info };
+    let client_info = ClientInfo { client_id: "1".into(), op_id: 27, session: None };
+    let command =
+        Command { kind: Kind::Number(1), key: "k13".into(), val: "val13".into(), client_info };
     let request = AppendRequest {
         term: 1,
         leader_id: 1,
@@ -45,6 +52,41 @@ fn bodies_match_the_go_format() {
         written(&Action::AppendEntriesResponseSent(response)),
         r#"AppendEntriesResponseSent {"Term":1,"Success":true,"Token":null}"#
     );
+}
+
+#[test]
+fn entries_of_all_formats_have_the_same_text() {
+    let text = |json: &str| serde_json::from_str::<Command>(json).unwrap().text();
+    assert_eq!(text(r#"{"Kind":0,"Key":"","Val":""}"#), "No-Op");
+    assert_eq!(
+        text(r#"{"Kind":4,"Key":"","Val":"Txn(Put(k,v)) session=2 op=1"}"#),
+        "Txn(Put(k,v))"
+    );
+    assert_eq!(text(r#"{"Kind":2,"Key":"k","Val":""}"#), "Get(k)");
+    assert_eq!(text(r#"{"Kind":"Get","Key":"k","Val":""}"#), "Get(k)");
+    let described = serde_json::to_string(&Command::described("Compact(7)".into())).unwrap();
+    assert_eq!(described, r#"{"Kind":"Compact","Key":"","Val":"Compact(7)"}"#);
+}
+
+#[test]
+fn views_of_all_formats_are_readable() {
+    assert_eq!(readable_view("AgME"), "2, 3, 4");
+    for view in ["2, 3, 4", "2", "1234", ""] {
+        assert_eq!(readable_view(view), view);
+    }
+}
+
+/// The client has the older format, and the server the current one.
+#[test]
+fn operation_has_one_id_in_both_formats() {
+    let id = |tag, client: &str| {
+        let body = format!(r#"{{{client},"OpId":1,"Key":"k","Value":"v"}}"#);
+        Action::from_parts(tag, &body).unwrap().operation()
+    };
+    let older = id("Put", r#""ClientId":"2""#).unwrap();
+    assert_eq!(id("PutCommitted", r#""ClientId":"client1","Session":2"#).unwrap(), older);
+    assert_ne!(id("PutCommitted", r#""ClientId":"client1","Session":7"#).unwrap(), older);
+    assert_eq!(id("PutCommitted", r#""ClientId":"client1","Session":0"#), None);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use super::states::States;
 use crate::{
-    action::Action,
+    action::{Action, OperationId, readable_view},
     history::{History, Host},
     record::{Log, Record},
     rules::{self, Verdict},
@@ -91,8 +91,8 @@ struct Converter<'h, 'a> {
     tokens: BTreeMap<String, u32>,
     /// Indexes into the run's operations, by client node and operation number.
     operations: BTreeMap<(NodeId, u64), usize>,
-    /// Indexes into the run's operations, by client name and operation number.
-    by_client_name: BTreeMap<(String, u64), usize>,
+    /// Indexes into the run's operations, by the id that the servers' records have.
+    by_id: BTreeMap<OperationId, usize>,
 }
 
 impl<'h, 'a> Converter<'h, 'a> {
@@ -104,8 +104,15 @@ impl<'h, 'a> Converter<'h, 'a> {
             }
         }
         for (place, record) in (0_u32..).zip(&history.log().records) {
-            if let Some(Action::ServerStart { server_id, .. }) = record.action() {
-                states.learn(server_id, nodes[usize::from(history.place(place).0)]);
+            match record.action() {
+                Some(Action::ServerStart { server_id, .. }) => {
+                    states.learn(server_id, nodes[usize::from(history.place(place).0)]);
+                }
+                Some(
+                    Action::AppendEntriesRequestSent(request)
+                    | Action::AppendEntriesRequestRecvd(request),
+                ) => states.learn_entries(&request),
+                _ => {}
             }
         }
         Self {
@@ -115,7 +122,7 @@ impl<'h, 'a> Converter<'h, 'a> {
             events: BTreeMap::new(),
             tokens: BTreeMap::new(),
             operations: BTreeMap::new(),
-            by_client_name: BTreeMap::new(),
+            by_id: BTreeMap::new(),
         }
     }
 
@@ -132,7 +139,7 @@ impl<'h, 'a> Converter<'h, 'a> {
         let at = 1 + previous.iter().chain(&cause).map(step).max().unwrap_or_default();
         let at = run.events.last().map_or(at, |event| at.max(event.at));
         let mut event = Event::new(at, node, tag(record));
-        event.fields = fields(record);
+        event.fields = fields(record, action.as_ref());
         if let Some(cause) = cause {
             let cause = self.events[&cause];
             event.cause = Some(cause);
@@ -188,20 +195,20 @@ impl<'h, 'a> Converter<'h, 'a> {
 
     fn update_operations(&mut self, run: &mut Run, client: NodeId, at: u64, action: &Action) {
         match action {
-            Action::Put { client_id, op_id, key, value } => {
+            Action::Put { op_id, key, value, .. } => {
                 self.start_operation(
                     run,
                     (client, *op_id),
-                    client_id,
+                    action.operation(),
                     at,
                     (key, format!("put {key} {value}")),
                 );
             }
-            Action::Get { client_id, op_id, key } => {
+            Action::Get { op_id, key, .. } => {
                 self.start_operation(
                     run,
                     (client, *op_id),
-                    client_id,
+                    action.operation(),
                     at,
                     (key, format!("get {key}")),
                 );
@@ -212,11 +219,10 @@ impl<'h, 'a> Converter<'h, 'a> {
             Action::GetResultRecvd { op_id, value, .. } => {
                 self.answer(run, (client, *op_id), at, value);
             }
-            Action::PutCommitted { client_id, op_id, .. }
-            | Action::GetCommitted { client_id, op_id, .. } => {
-                let index = self.states.index_of(client_id, *op_id);
-                if let Some(number) = self.by_client_name.get(&(client_id.clone(), *op_id))
-                    && let Some(index) = index
+            Action::PutCommitted { .. } | Action::GetCommitted { .. } => {
+                if let Some(id) = action.operation()
+                    && let Some(number) = self.by_id.get(&id)
+                    && let Some(index) = self.states.index_of(&id)
                 {
                     let point = &mut run.operations[*number].point;
                     *point = point.or(Some(Point { at, index }));
@@ -230,12 +236,12 @@ impl<'h, 'a> Converter<'h, 'a> {
         &mut self,
         run: &mut Run,
         id: (NodeId, u64),
-        client_id: &str,
+        shared_id: Option<OperationId>,
         at: u64,
         (key, text): (&str, String),
     ) {
         self.operations.insert(id, run.operations.len());
-        self.by_client_name.insert((client_id.to_owned(), id.1), run.operations.len());
+        self.by_id.extend(shared_id.map(|id| (id, run.operations.len())));
         run.operations.push(Operation {
             client: id.0,
             number: id.1,
@@ -305,10 +311,11 @@ fn tag(record: &Record) -> Name {
 
 /// Returns the body's fields, with `Term` and `Key` renamed for the viewer. Tokens are omitted,
 /// because the event's cause replaces them.
-fn fields(record: &Record) -> Vec<crate::run::Field> {
+fn fields(record: &Record, action: Option<&Action>) -> Vec<crate::run::Field> {
     let body: Option<Fields> = serde_json::from_str(&record.body).ok();
     let mut event = Event::new(0, NodeId(0), "").with("trace", record.trace_id.to_string());
     for (name, value) in body.into_iter().flat_map(|it| it.0).filter(|(name, _)| name != "Token") {
+        let value = readable(&name, action).map_or(value, Json::String);
         let name = match name.as_str() {
             "Term" => Name::Borrowed("term"),
             "Key" => Name::Borrowed("key"),
@@ -317,6 +324,22 @@ fn fields(record: &Record) -> Vec<crate::run::Field> {
         event = event.with(name, value_of(value));
     }
     event.fields
+}
+
+/// Returns the text for a field whose recorded form is hard to read.
+fn readable(field: &str, action: Option<&Action>) -> Option<String> {
+    match (field, action?) {
+        ("View", Action::NewClusterView { view }) => Some(readable_view(view)),
+        (
+            "Entries",
+            Action::AppendEntriesRequestSent(request) | Action::AppendEntriesRequestRecvd(request),
+        ) => {
+            let entries = request.entries.iter();
+            let texts = entries.map(|entry| format!("{}. {}", entry.index, entry.command.text()));
+            Some(texts.collect::<Vec<_>>().join(", "))
+        }
+        _ => None,
+    }
 }
 
 /// The fields of an object, in the order in which they were written.

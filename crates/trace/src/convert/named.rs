@@ -188,28 +188,34 @@ fn entry_of(entry: &LogEntry) -> Entry {
         None => (entry.text.as_ref(), ClientInfo::default()),
     };
     let call = |name: &str| line.strip_prefix(name)?.strip_suffix(')');
-    let (kind, val) = if let Some(put) = call("Put(") {
-        let value = put.strip_prefix(entry.key.as_ref()).and_then(|it| it.strip_prefix(','));
-        (1, value.unwrap_or_default())
-    } else if call("Get(").is_some() {
-        (2, "")
-    } else if call("DeleteRange(").is_some() {
-        (3, "")
-    } else if line.eq_ignore_ascii_case("no-op") {
-        (0, "")
-    } else if line.starts_with("members") {
-        (5, line)
-    } else {
-        (4, line)
+    let keyed = |kind: &str, val: &str| Command {
+        kind: kind.into(),
+        key: entry.key.to_string(),
+        val: val.to_owned(),
+        ..Command::default()
     };
-    let command = Command { kind, key: entry.key.to_string(), val: val.to_owned(), client_info };
-    Entry { term: entry.term, command, index: entry.index }
+    let command = if let Some(put) = call("Put(") {
+        let value = put.strip_prefix(entry.key.as_ref()).and_then(|it| it.strip_prefix(','));
+        keyed("Put", value.unwrap_or_default())
+    } else if call("Get(").is_some() {
+        keyed("Get", "")
+    } else if call("DeleteRange(").is_some() {
+        keyed("Delete", line)
+    } else if line.eq_ignore_ascii_case("no-op") {
+        Command::default()
+    } else if line.starts_with("members") {
+        keyed("Members", line)
+    } else {
+        Command { key: entry.key.to_string(), ..Command::described(line.to_owned()) }
+    };
+    Entry { term: entry.term, command: Command { client_info, ..command }, index: entry.index }
 }
 
 /// Parses text such as `3 op=4`.
-fn client_in(session: &str) -> ClientInfo {
-    let (client, op) = session.split_once(" op=").unwrap_or((session, ""));
-    ClientInfo { client_id: client.to_owned(), op_id: op.parse().unwrap_or_default() }
+fn client_in(text: &str) -> ClientInfo {
+    let (session, op) = text.split_once(" op=").unwrap_or((text, ""));
+    let op_id = op.parse().unwrap_or_default();
+    ClientInfo { session: session.parse().ok(), op_id, ..ClientInfo::default() }
 }
 
 fn number(event: &Event, name: &str) -> Option<u64> {

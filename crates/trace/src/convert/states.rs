@@ -1,10 +1,11 @@
 //! Reconstructs server states from the actions of a trace.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
+use super::logs::{LeaderLogs, ServerLog};
 use crate::{
-    action::{Action, AppendRequest, Entry},
-    run::{Change, LogEntry, NodeId, Power, Role},
+    action::{Action, AppendRequest, AppendResponse, OperationId},
+    run::{Change, NodeId, Power, Role},
 };
 
 #[derive(Debug, Default)]
@@ -13,7 +14,8 @@ pub(super) struct States {
     ids: BTreeMap<u64, NodeId>,
     servers: BTreeMap<NodeId, Server>,
     /// The log index of each client operation.
-    indexes: BTreeMap<(String, u64), u64>,
+    indexes: BTreeMap<OperationId, u64>,
+    logs: LeaderLogs,
     /// The highest term that had a leader.
     last_leader_term: u64,
 }
@@ -24,8 +26,17 @@ struct Server {
     commit: u64,
     leader: Option<NodeId>,
     role: Option<Role>,
-    /// The term of each log index, without gaps.
-    log: BTreeMap<u64, u64>,
+    log: ServerLog,
+    received: Option<Received>,
+}
+
+/// The last `AppendEntries` request that a server has received.
+#[derive(Clone, Copy, Debug)]
+struct Received {
+    term: u64,
+    leader: Option<NodeId>,
+    last_index: u64,
+    leader_commit: u64,
 }
 
 impl States {
@@ -34,9 +45,14 @@ impl States {
         self.ids.insert(id, node);
     }
 
+    /// Reads a request ahead of its turn, because a leader may send an entry after later ones.
+    pub(super) fn learn_entries(&mut self, request: &AppendRequest) {
+        self.logs.learn(request);
+    }
+
     /// The log index of a client operation.
-    pub(super) fn index_of(&self, client: &str, operation: u64) -> Option<u64> {
-        self.indexes.get(&(client.to_owned(), operation)).copied()
+    pub(super) fn index_of(&self, operation: &OperationId) -> Option<u64> {
+        self.indexes.get(operation).copied()
     }
 
     /// Returns the servers that are still leader at their last record, although a later term has a
@@ -84,23 +100,36 @@ impl States {
                 server.set_term(*term, &mut changes);
                 server.set_role(Role::Candidate, &mut changes);
             }
-            Action::AppendEntriesRequestSent(request) => {
+            Action::AppendEntriesRequestSent(request) if server.term <= request.term => {
+                self.logs.learn(request);
                 server.set_term(request.term, &mut changes);
                 server.set_role(Role::Leader, &mut changes);
-                server.append(request, &mut changes);
+                server.match_leader(request.term, last_index(request), &self.logs, &mut changes);
+                server.set_commit(request.leader_commit, &mut changes);
                 self.last_leader_term = self.last_leader_term.max(request.term);
-                self.place(&request.entries);
+                self.place(request);
             }
             Action::AppendEntriesRequestRecvd(request) if server.term <= request.term => {
-                server.set_term(request.term, &mut changes);
-                server.set_leader(self.ids.get(&request.leader_id).copied(), &mut changes);
-                server.append(request, &mut changes);
+                self.logs.learn(request);
+                server.received = Some(Received {
+                    term: request.term,
+                    leader: self.ids.get(&request.leader_id).copied(),
+                    last_index: last_index(request),
+                    leader_commit: request.leader_commit,
+                });
             }
-            Action::CommitAdvanced { index, .. } => server.set_commit(*index, &mut changes),
-            Action::LogTruncated { first_index, .. } => server.cut(*first_index, &mut changes),
+            Action::AppendEntriesResponseSent(response) => {
+                server.on_response_sent(response, &self.logs, &mut changes);
+            }
+            Action::CommitAdvanced { index, .. } => {
+                server.match_leader(server.term, *index, &self.logs, &mut changes);
+                server.set_commit(*index, &mut changes);
+            }
+            Action::LogTruncated { first_index, .. } => {
+                server.log.truncate(*first_index, &mut changes);
+            }
             Action::SnapshotInstalled { index, .. } => {
-                server.log.clear();
-                changes.push(Change::LogFirst(index.saturating_add(1)));
+                server.log.reset(*index, &mut changes);
                 server.set_commit(*index, &mut changes);
             }
             _ => {}
@@ -108,14 +137,17 @@ impl States {
         changes
     }
 
-    fn place(&mut self, entries: &[Entry]) {
-        for entry in entries {
-            let info = &entry.command.client_info;
-            if !info.client_id.is_empty() {
-                self.indexes.insert((info.client_id.clone(), info.op_id), entry.index);
+    fn place(&mut self, request: &AppendRequest) {
+        for entry in &request.entries {
+            if let Some(operation) = entry.command.client_info.operation() {
+                self.indexes.insert(operation, entry.index);
             }
         }
     }
+}
+
+fn last_index(request: &AppendRequest) -> u64 {
+    request.entries.last().map_or(request.prev_log_index, |entry| entry.index)
 }
 
 impl Server {
@@ -127,6 +159,9 @@ impl Server {
     }
 
     fn set_role(&mut self, role: Role, changes: &mut Vec<Change>) {
+        if role != Role::Follower {
+            self.received = None;
+        }
         if self.role.replace(role) != Some(role) {
             changes.push(Change::Role(role));
         }
@@ -146,51 +181,34 @@ impl Server {
         }
     }
 
-    fn cut(&mut self, from: u64, changes: &mut Vec<Change>) {
-        if !self.log.split_off(&from).is_empty() {
-            changes.push(Change::LogCut { from });
+    /// Records that this log equals that of the leader of `term`, up to `index`.
+    fn match_leader(&mut self, term: u64, index: u64, logs: &LeaderLogs, out: &mut Vec<Change>) {
+        if let Some(last) = logs.position(term, index) {
+            self.log.extend_to(last, logs, out);
         }
     }
 
-    /// Appends a request's entries to this server's log, if its previous entry matches. Also used
-    /// for the sender, because a leader sends only entries from its own log.
-    fn append(&mut self, request: &AppendRequest, changes: &mut Vec<Change>) {
-        let prev = (request.prev_log_index, request.prev_log_term);
-        let begins = self.log.is_empty();
-        let fits = prev.0 == 0 || self.log.get(&prev.0) == Some(&prev.1);
-        if !begins && !fits {
+    fn on_response_sent(
+        &mut self,
+        response: &AppendResponse,
+        logs: &LeaderLogs,
+        changes: &mut Vec<Change>,
+    ) {
+        // KVRaft (Go) reports no match index. It responds to each request before it reads the next.
+        let (term, matched) = match (response.match_index, self.received) {
+            (Some(index), _) => (response.term, index),
+            (None, Some(received)) if response.success => (received.term, received.last_index),
+            (None, _) => (response.term, 0),
+        };
+        if term < self.term {
             return;
         }
-        for entry in &request.entries {
-            if self.log.get(&entry.index) == Some(&entry.term) {
-                continue;
-            }
-            self.cut(entry.index, changes);
-            let last = self.log.last_key_value().map(|(index, _)| *index);
-            match last {
-                None if entry.index != 1 => changes.push(Change::LogFirst(entry.index)),
-                Some(last) if Some(entry.index) != last.checked_add(1) => return,
-                _ => {}
-            }
-            self.log.insert(entry.index, entry.term);
-            changes.push(Change::LogAppend(display_entry(entry)));
+        self.set_term(term, changes);
+        self.match_leader(term, matched, logs, changes);
+        if let Some(received) = self.received.filter(|received| received.term == term) {
+            self.set_role(Role::Follower, changes);
+            self.set_leader(received.leader, changes);
+            self.set_commit(received.leader_commit.min(matched), changes);
         }
-        let last = self.log.last_key_value().map_or(prev.0, |(index, _)| *index);
-        self.set_commit(request.leader_commit.min(last), changes);
     }
-}
-
-/// Formats an entry as KVRaft (Go) does.
-fn display_entry(entry: &Entry) -> LogEntry {
-    let command = &entry.command;
-    let text: Arc<str> = match command.kind {
-        0 => "No-Op".into(),
-        1 => format!("Put({},{})", command.key, command.val).into(),
-        2 => format!("Get({})", command.key).into(),
-        3 => format!("Delete({})", command.key).into(),
-        5 => "Members".into(),
-        _ => "Command".into(),
-    };
-    let key = command.key.as_str().into();
-    LogEntry { index: entry.index, term: entry.term, text, key }
 }

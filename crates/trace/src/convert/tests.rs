@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    action::{Action, AppendRequest, ClientInfo, Command, Entry},
+    action::{Action, AppendRequest, AppendResponse, ClientInfo, Command, Entry, Kind},
     record::{Log, Record},
     run::{Change, Clock, Event, EventId, Fate, NodeKind, Outcome, Power, Role, Run},
     tracer::Tracer,
@@ -15,13 +15,20 @@ fn trace() -> Log {
     let mut client = Tracer::new("client1");
     let mut leader = Tracer::new("server1");
     let mut follower = Tracer::new("server2");
-    let put = Action::Put { client_id: "1".into(), op_id: 1, key: "k".into(), value: "v".into() };
+    let put = Action::Put {
+        client_id: "1".into(),
+        op_id: 1,
+        key: "k".into(),
+        value: "v".into(),
+        session: None,
+    };
     let id = "1".to_owned();
     let key = "k".to_owned();
     let value = "v".to_owned();
-    let committed = Action::PutCommitted { client_id: id, op_id: 1, key, value, revision: None };
-    let client_info = ClientInfo { client_id: "1".into(), op_id: 1 };
-    let command = Command { kind: 1, key: "k".into(), val: "v".into(), client_info };
+    let committed =
+        Action::PutCommitted { client_id: id, op_id: 1, key, value, revision: None, session: None };
+    let client_info = ClientInfo { client_id: "1".into(), op_id: 1, session: None };
+    let command = Command { kind: Kind::Number(1), key: "k".into(), val: "v".into(), client_info };
     let request = AppendRequest {
         term: 2,
         leader_id: 1,
@@ -40,10 +47,13 @@ fn trace() -> Log {
     let (token, sent) = leader.generate_token(9);
     records.extend([lost, sent, follower.receive_token(&token)]);
     records.push(follower.record(9, &Action::AppendEntriesRequestRecvd(request)));
+    let response = AppendResponse { term: 2, success: true, ..AppendResponse::default() };
+    records.push(follower.record(9, &Action::AppendEntriesResponseSent(response)));
     records.push(leader.record(9, &committed));
     let (token, sent) = leader.generate_token(9);
     records.extend([sent, client.receive_token(&token)]);
-    let result = Action::PutResultRecvd { op_id: 1, key: "k".into(), client_id: None };
+    let result =
+        Action::PutResultRecvd { op_id: 1, key: "k".into(), client_id: None, session: None };
     records.push(client.record(9, &result));
     Log::from_records(records)
 }
@@ -71,6 +81,69 @@ fn traces_become_runs() {
     assert_eq!((operation.outcome, operation.text.as_ref()), (Outcome::Ok, "put k v"));
     assert_eq!(operation.point.map(|point| point.index), Some(1));
     assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
+/// A request of the leader of `term`, whose entries have these terms and follow `prev`.
+fn append(term: u64, (prev_log_index, prev_log_term): (u64, u64), terms: &[u64]) -> AppendRequest {
+    let entry = |(index, term): (u64, &u64)| Entry { term: *term, index, ..Entry::default() };
+    let entries = (prev_log_index + 1..).zip(terms).map(entry).collect();
+    AppendRequest { term, prev_log_index, prev_log_term, entries, ..AppendRequest::default() }
+}
+
+fn accepted(term: u64, index: u64) -> Action {
+    let response = AppendResponse { term, success: true, ..AppendResponse::default() };
+    Action::AppendEntriesResponseSent(AppendResponse { match_index: Some(index), ..response })
+}
+
+/// The indexes and terms that a page shows after these actions of one server.
+fn log_after(actions: &[Action]) -> Vec<(u64, u64)> {
+    let mut server = Tracer::new("server1");
+    let records = actions.iter().map(|action| server.record(1, action)).collect();
+    let run = run_of_log(&Log::from_records(records), "").unwrap();
+    let mut log = Vec::new();
+    for change in run.events.iter().flat_map(|event| &event.changes) {
+        match change {
+            Change::LogAppend(entry) => log.push((entry.index, entry.term)),
+            Change::LogCut { from } => log.retain(|(index, _)| index < from),
+            Change::LogFirst(first) => log.retain(|(index, _)| index >= first),
+            _ => {}
+        }
+    }
+    log
+}
+
+/// A server records the arrival of requests before the truncation that the first one causes.
+#[test]
+fn truncation_keeps_the_entries_that_caused_it() {
+    let log = log_after(&[
+        Action::AppendEntriesRequestSent(append(1, (0, 0), &[1, 1])),
+        Action::AppendEntriesRequestRecvd(append(2, (1, 1), &[2])),
+        Action::AppendEntriesRequestRecvd(append(2, (2, 2), &[2])),
+        Action::LogTruncated { server_id: 1, first_index: 2 },
+        accepted(2, 3),
+    ]);
+    assert_eq!(log, [(1, 1), (2, 2), (3, 2)]);
+}
+
+#[test]
+fn log_lacks_the_entries_that_its_server_has_not_accepted() {
+    let late = Action::AppendEntriesRequestRecvd(append(1, (2, 1), &[1]));
+    let rejected =
+        Action::AppendEntriesResponseSent(AppendResponse { term: 1, ..Default::default() });
+    let early = Action::AppendEntriesRequestRecvd(append(1, (0, 0), &[1, 1]));
+    let actions = [late, rejected, early, accepted(1, 2)];
+    assert_eq!(log_after(&actions[..3]), []);
+    assert_eq!(log_after(&actions), [(1, 1), (2, 1)]);
+}
+
+#[test]
+fn log_continues_after_a_snapshot_or_lost_records() {
+    let start = [Action::AppendEntriesRequestRecvd(append(1, (0, 0), &[1, 1])), accepted(1, 2)];
+    let later = Action::AppendEntriesRequestRecvd(append(2, (8, 1), &[2]));
+    let snapshot = Action::SnapshotInstalled { server_id: 1, index: 8, term: 1 };
+    for rest in [vec![later.clone(), snapshot, accepted(2, 9)], vec![later, accepted(2, 9)]] {
+        assert_eq!(log_after(&[&start[..], &rest].concat()), [(9, 2)]);
+    }
 }
 
 #[test]

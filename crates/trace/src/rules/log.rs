@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Facts, Finding, Rule};
 use crate::{
-    action::{Action, AppendRequest, Command},
+    action::{Action, AppendRequest, Command, Kind},
     history::Host,
 };
 
@@ -17,21 +17,26 @@ pub(super) const LOG_MATCHING: Rule = Rule {
     unless: None,
     needs_whole_trace: false,
     judge: |facts, findings| {
-        let mut known = BTreeMap::<(u64, u64), (u32, &Command, u64)>::new();
+        let mut commands = BTreeMap::<((u64, u64), bool), (u32, &Command)>::new();
+        let mut previous_terms = BTreeMap::<(u64, u64), (u32, u64)>::new();
         let mut reported = BTreeSet::new();
         for (place, request) in requests(facts) {
             let mut before = request.prev_log_term;
             for entry in &request.entries {
                 let at = (entry.index, entry.term);
-                let (first, command, prev) =
-                    *known.entry(at).or_insert((place, &entry.command, before));
+                // Servers of two releases describe the same command in different formats.
+                let is_named = matches!(entry.command.kind, Kind::Name(_));
+                let (command_place, command) =
+                    *commands.entry((at, is_named)).or_insert((place, &entry.command));
+                let (term_place, prev) = *previous_terms.entry(at).or_insert((place, before));
                 let differs = if *command != entry.command {
-                    Some("has different commands in two AppendEntries requests")
+                    Some((command_place, "has different commands in two AppendEntries requests"))
+                } else if prev != before {
+                    Some((term_place, "is in two logs that disagree on the previous entry's term"))
                 } else {
-                    (prev != before)
-                        .then_some("is in two logs that disagree on the previous entry's term")
+                    None
                 };
-                if let Some(differs) = differs
+                if let Some((first, differs)) = differs
                     && reported.insert(at)
                 {
                     let what = format!("entry {} of term {} {differs}", entry.index, entry.term);

@@ -3,13 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Facts, Finding, Rule};
-use crate::action::Action;
-
-/// Identifies an operation by its client id and sequence number.
-type Id = (String, u64);
+use crate::action::{Action, OperationId};
 
 /// The records and ids of client requests, by host and sequence number.
-type Requests = BTreeMap<(u16, u64), Vec<(u32, Id)>>;
+type Requests = BTreeMap<(u16, u64), Vec<(u32, OperationId)>>;
 
 const NO_RESPONSE_TOKEN: &str = "the response had no trace token, so the order is unknown: start \
                                  the tracing server before the servers and clients";
@@ -22,14 +19,12 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     unless: None,
     needs_whole_trace: true,
     judge: |facts, findings| {
-        let mut committed = BTreeMap::<Id, Vec<u32>>::new();
+        let mut committed = BTreeMap::<OperationId, Vec<u32>>::new();
         for (place, action) in facts.each() {
-            match action {
-                Action::PutCommitted { client_id, op_id, .. }
-                | Action::GetCommitted { client_id, op_id, .. } => {
-                    committed.entry((client_id.clone(), *op_id)).or_default().push(place);
-                }
-                _ => {}
+            if matches!(action, Action::PutCommitted { .. } | Action::GetCommitted { .. })
+                && let Some(id) = action.operation()
+            {
+                committed.entry(id).or_default().push(place);
             }
         }
         let requests = requests(facts);
@@ -41,7 +36,11 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
             if commits.iter().any(|commit| facts.before(*commit, place)) {
                 continue;
             }
-            let (client_id, op_id) = id;
+            let Some(Action::Put { client_id, op_id, .. } | Action::Get { client_id, op_id, .. }) =
+                facts.at(*request)
+            else {
+                continue;
+            };
             let what = format!(
                 "client {client_id} received the result of its operation {op_id} although no \
                  server had committed it yet"
@@ -62,10 +61,10 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
 fn requests(facts: &Facts<'_>) -> Requests {
     let mut requests = Requests::new();
     for (place, action) in facts.each() {
-        if let Action::Put { client_id, op_id, .. } | Action::Get { client_id, op_id, .. } = action
+        if matches!(action, Action::Put { .. } | Action::Get { .. })
+            && let Some(id) = action.operation()
         {
-            let id = (client_id.clone(), *op_id);
-            requests.entry((facts.host(place), *op_id)).or_default().push((place, id));
+            requests.entry((facts.host(place), id.number)).or_default().push((place, id));
         }
     }
     requests
@@ -76,17 +75,18 @@ fn find_request<'a>(
     facts: &Facts<'_>,
     requests: &'a Requests,
     result: u32,
-) -> Option<&'a (u32, Id)> {
-    let (Action::PutResultRecvd { op_id, client_id, .. }
-    | Action::GetResultRecvd { op_id, client_id, .. }) = facts.at(result)?
+) -> Option<&'a (u32, OperationId)> {
+    let action = facts.at(result)?;
+    let (Action::PutResultRecvd { op_id, .. } | Action::GetResultRecvd { op_id, .. }) = action
     else {
         return None;
     };
+    let answered = action.operation();
     let candidates = requests.get(&(facts.host(result), *op_id))?;
     // In older traces, results have no client id. Such a result matches the latest preceding
     // request.
     candidates.iter().rev().find(|(request, id)| {
-        client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*request, result)
+        answered.as_ref().is_none_or(|it| it == id) && facts.before(*request, result)
     })
 }
 
@@ -112,17 +112,18 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
     unless: None,
     needs_whole_trace: false,
     judge: |facts, findings| {
-        let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
+        let mut known = BTreeMap::<OperationId, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
             let Action::PutCommitted { client_id, op_id, revision, .. } = action else { continue };
             // Skip puts without a client session, because a retry of one looks like a new put.
-            if client_id.is_empty() {
-                continue;
-            }
-            let id = (client_id.clone(), *op_id);
-            let (first, known) = *known.entry(id).or_insert((place, *revision));
+            let Some(id) = action.operation() else { continue };
+            let (first, known) = *known.entry(id.clone()).or_insert((place, *revision));
             if first != place && (revision.is_none() || known != *revision) {
-                let what = format!("operation {op_id} of client {client_id} is committed twice");
+                let owner = match client_id.is_empty() {
+                    true => format!("session {}", id.session),
+                    false => format!("client {client_id}"),
+                };
+                let what = format!("operation {op_id} of {owner} is committed twice");
                 findings.push(facts.finding(&[first, place], what));
             }
         }

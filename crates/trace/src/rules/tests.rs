@@ -4,7 +4,7 @@ use kvraft_fuzzing::read_mutated;
 
 use super::*;
 use crate::{
-    action::{AppendRequest, AppendResponse, ClientInfo, Command, Entry},
+    action::{AppendRequest, AppendResponse, ClientInfo, Command, Entry, Kind},
     clock::VectorClock,
     record::Record,
     token::Token,
@@ -130,8 +130,9 @@ fn start(server_id: u64, cluster_id: Option<u64>) -> Action {
 }
 
 fn entry(index: u64, term: u64, value: &str) -> Entry {
-    let client_info = ClientInfo { client_id: "1".into(), op_id: index };
-    let command = Command { kind: 1, key: "k".into(), val: value.into(), client_info };
+    let client_info = ClientInfo { client_id: "1".into(), op_id: index, session: None };
+    let command =
+        Command { kind: Kind::Number(1), key: "k".into(), val: value.into(), client_info };
     Entry { term, command, index }
 }
 
@@ -150,17 +151,24 @@ fn request(term: u64, leader: u64, prev: (u64, u64), entries: &[Entry]) -> Appen
 fn put(op_id: u64, value: &str) -> Action {
     let client_id = "1".to_owned();
     let key = "k".to_owned();
-    Action::Put { client_id, op_id, key, value: value.into() }
+    Action::Put { client_id, op_id, key, value: value.into(), session: None }
 }
 
 fn committed(op_id: u64, value: &str) -> Action {
     let client_id = "1".to_owned();
     let key = "k".to_owned();
-    Action::PutCommitted { client_id, op_id, key, value: value.into(), revision: None }
+    Action::PutCommitted {
+        client_id,
+        op_id,
+        key,
+        value: value.into(),
+        revision: None,
+        session: None,
+    }
 }
 
 fn put_result(op_id: u64) -> Action {
-    Action::PutResultRecvd { op_id, key: "k".into(), client_id: None }
+    Action::PutResultRecvd { op_id, key: "k".into(), client_id: None, session: None }
 }
 
 /// A correct trace: a put from request to result, and a get of its value.
@@ -306,7 +314,10 @@ fn read_of_a_concurrent_put_is_unknown_only_without_a_response_token() {
     let scenario = |has_token: bool| {
         let mut scenario = correct_trace();
         scenario.at(OTHER_CLIENT, &put(1, "w"));
-        scenario.at(CLIENT, &Action::Get { client_id: "1".into(), op_id: 3, key: "k".into() });
+        scenario.at(
+            CLIENT,
+            &Action::Get { client_id: "1".into(), op_id: 3, key: "k".into(), session: None },
+        );
         if has_token {
             scenario.pass(0, CLIENT);
         }
@@ -333,7 +344,14 @@ fn retry_is_distinguished_from_a_second_commit() {
         let client_id = "1".to_owned();
         let key = "k".to_owned();
         let value = "w".to_owned();
-        Action::PutCommitted { client_id, op_id: 5, key, value, revision: Some(revision) }
+        Action::PutCommitted {
+            client_id,
+            op_id: 5,
+            key,
+            value,
+            revision: Some(revision),
+            session: None,
+        }
     };
     let mut scenario = correct_trace();
     scenario.at(0, &commit(7));
@@ -347,7 +365,7 @@ fn retry_is_distinguished_from_a_second_commit() {
 fn read(op_id: u64, value: &str) -> Action {
     let key = "k".to_owned();
     let value = value.to_owned();
-    Action::GetResultRecvd { op_id, key, value, client_id: None }
+    Action::GetResultRecvd { op_id, key, value, client_id: None, session: None }
 }
 
 /// If no put wrote the value, the verdict is unknown, because the value may predate the trace. If a
@@ -364,7 +382,7 @@ fn read_of_an_unwritten_value_is_found() {
     let client_id = String::new();
     let key = "k".to_owned();
     let value = "other".to_owned();
-    scenario.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
+    scenario.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value, session: None });
     scenario.pass(0, CLIENT);
     scenario.at(CLIENT, &read(3, "other"));
     assert_eq!(scenario.verdict(operations::READ_OF_A_PUT), Verdict::Held);
@@ -377,10 +395,14 @@ fn restarted_client_may_reuse_operation_ids() {
     let client_id = || "2".to_owned();
     let key = "k".to_owned();
     let value = "w".to_owned();
-    scenario.at(CLIENT, &Action::Put { client_id: client_id(), op_id: 1, key, value });
+    scenario
+        .at(CLIENT, &Action::Put { client_id: client_id(), op_id: 1, key, value, session: None });
     assert_eq!(scenario.verdict(operations::RESULT_AFTER_COMMIT), Verdict::Held);
     let key = "k".to_owned();
-    scenario.at(CLIENT, &Action::PutResultRecvd { op_id: 1, key, client_id: Some(client_id()) });
+    scenario.at(
+        CLIENT,
+        &Action::PutResultRecvd { op_id: 1, key, client_id: Some(client_id()), session: None },
+    );
     scenario.assert_broken(
         operations::RESULT_AFTER_COMMIT,
         "client 2 received the result of its operation 1",
@@ -543,7 +565,7 @@ fn records_lost_before_the_request_do_not_hide_a_violation() {
 #[test]
 fn lost_client_records_do_not_hide_a_violation() {
     let mut scenario = correct_trace();
-    let asks = Action::Get { client_id: "2".into(), op_id: 1, key: "k".into() };
+    let asks = Action::Get { client_id: "2".into(), op_id: 1, key: "k".into(), session: None };
     scenario.at(OTHER_CLIENT, &asks);
     let after = scenario.nodes[OTHER_CLIENT].clock().get("client2");
     scenario.at(CLIENT, &put(3, "w"));

@@ -223,3 +223,49 @@ fn log_that_is_cut_anywhere_is_valid() {
         }
     }
 }
+
+/// ShiViz reads a record with `.*`, which in JavaScript ends at any of four line terminators.
+#[test]
+fn generated_keys_and_values_stay_on_their_line() {
+    let parts = [
+        "\n",
+        "\r",
+        "\u{2028}",
+        "\u{2029}",
+        "\u{85}",
+        "\u{202e}",
+        "\x1b[2J",
+        "\0",
+        "\"",
+        "\\",
+        " ",
+        "a {\"a\":9}",
+        "</script>",
+        "=== x ===",
+        "\\u2028",
+        "é",
+        "🔑",
+    ];
+    let mut prng = kvraft_base::Prng::new(1);
+    let mut text = || (0..6).map(|_| prng.one_of(&parts)).collect::<String>();
+    let put = |op_id| crate::action::Action::Put {
+        client_id: "client1".into(),
+        op_id,
+        key: text(),
+        value: text(),
+        session: Some(2),
+    };
+    let puts: Vec<_> = (1..=300).map(put).collect();
+    let mut tracer = Tracer::new("client1");
+    let log = Log::from_records(puts.iter().map(|put| tracer.record(1, put)).collect());
+    let written = write_log(&log);
+    let line_count = written.matches(['\n', '\r', '\u{2028}', '\u{2029}']).count();
+    assert_eq!(line_count, 2 + 2 * puts.len());
+    let read = Log::read(written.as_bytes()).unwrap();
+    assert_eq!(read.records.iter().filter_map(Record::action).collect::<Vec<_>>(), puts);
+
+    let run = crate::convert::run_of_log(&log, "").unwrap();
+    let listing = crate::text::write(&run).replace('\n', "");
+    assert!(!listing.contains(char::is_control));
+    assert_eq!(crate::text::write(&run).lines().count(), 4 + 2 * puts.len());
+}

@@ -58,6 +58,7 @@ impl Faults {
         };
         let topic = Topic::Fault(name.to_owned());
         if UNCONFIRMED_FAULTS.contains(&name) {
+            let line = without_draw(&line);
             steps.push(Step::new(event.at, topic, format!("the simulator tries `{line}`")));
             return;
         }
@@ -94,6 +95,14 @@ impl Faults {
             cuts.filter(|band| band.from < at && band.to > at + BAND_DELAY_MAX).collect();
         ended.retain(|step| !lasting.iter().any(|band| steps[*step].affects(&band.nodes)));
         end_faults(ended, at, steps);
+    }
+}
+
+/// Removes the random number that selects the damaged place from the end of a disk fault.
+fn without_draw(line: &str) -> &str {
+    match line.rsplit_once(' ') {
+        Some((fault, draw)) if draw.parse::<u64>().is_ok_and(|it| it > u32::MAX.into()) => fault,
+        _ => line,
     }
 }
 

@@ -3,9 +3,9 @@
 //! With JSON logs, standard output carries only the logs, so that it can be piped. Printing never
 //! blocks the cluster.
 
-use std::io::IsTerminal;
-
 use kvraft_server::{FOUNDING_WARNING, stderr, stdout};
+
+use crate::common::colours;
 
 /// The output destination and style.
 #[derive(Clone, Copy, Debug)]
@@ -16,8 +16,7 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn new(json: bool) -> Self {
-        let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Self { json, coloured: !json && wanted && std::io::stdout().is_terminal() }
+        Self { json, coloured: !json && colours::is_enabled() }
     }
 
     pub(super) fn is_coloured(self) -> bool {
@@ -37,7 +36,7 @@ impl Screen {
     pub(super) fn coordinator_printer(self) -> fn(&str) {
         match self.json {
             true => |text| stderr().line(&format!("coord    | {text}")),
-            false => |text| stdout().line(&format!("coord    | {text}")),
+            false => |text| stdout().line(&format!("coord    | {}", colours::highlight(text))),
         }
     }
 
@@ -54,15 +53,10 @@ impl Screen {
                 .map(|rest| format!("{{\"server\":\"server-{number}\",{rest}"));
             named.unwrap_or_else(|| line.to_owned())
         } else if self.coloured {
-            let colour = COLOURS[usize::try_from(number).unwrap_or_default() % COLOURS.len()];
-            format!("\x1b[{colour}mserver-{number} |\x1b[0m {line}")
+            format!("{} {line}", colours::paint(number, &format!("server-{number} |")))
         } else {
             format!("server-{number} | {line}")
         };
         stdout().line(&text);
     }
 }
-
-/// ANSI foreground colours that are legible on dark and light backgrounds, and not used for log
-/// levels.
-const COLOURS: [u8; 7] = [36, 35, 34, 96, 95, 94, 90];

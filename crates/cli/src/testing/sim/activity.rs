@@ -61,8 +61,8 @@ const INJECTED: &[(&str, &[&str], &[FaultKind])] = &[
 const JUDGED: &[(&str, &str)] = &[
     ("responses", "response compared with the model"),
     ("watch events", "change heard by a watcher"),
-    ("elections", "election checked"),
-    ("commits", "commit checked"),
+    ("election checks", "election checked"),
+    ("commit checks", "commit checked"),
     ("recoveries", "recovery checked"),
     ("backups", "backup restored"),
 ];
@@ -74,6 +74,11 @@ fn sum(names: &[&str], counter: Counter<'_>) -> u64 {
 /// Whether any of the faults that `kind` causes has occurred.
 pub(super) fn has_occurred(kind: FaultKind, counter: Counter<'_>) -> bool {
     INJECTED.iter().any(|(_, names, kinds)| kinds.contains(&kind) && sum(names, counter) > 0)
+}
+
+/// The total of the numbers that [`print_injected`] prints.
+pub(super) fn injected_count(counter: Counter<'_>) -> u64 {
+    INJECTED.iter().map(|(_, names, _)| sum(names, counter)).fold(0, u64::saturating_add)
 }
 
 pub(super) fn print_injected(counter: Counter<'_>) {

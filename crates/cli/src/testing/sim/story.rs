@@ -4,6 +4,7 @@ use kvraft_sim::{Report, Rule, history::explain, record_outline, run_scenario};
 use kvraft_trace::{sentences, story};
 
 use super::panics;
+use crate::common::colours::highlight;
 
 /// The number of events that replace the steps of a run that is too long to record.
 const LAST_EVENT_COUNT: usize = 60;
@@ -12,7 +13,7 @@ const LAST_EVENT_COUNT: usize = 60;
 pub(super) fn print_story(report: &Report) -> Option<usize> {
     let outline = record_outline(report);
     for line in outline.iter().flat_map(story::overview) {
-        println!("{line}");
+        println!("{}", highlight(&line));
     }
     print_network(report);
     story::fault_count(&outline?)
@@ -44,7 +45,7 @@ pub(super) fn print_steps(report: &Report) {
     let Some(outline) = record_outline(report) else { return };
     let lines = story::lead_up(&outline);
     if !lines.is_empty() {
-        println!("\nsteps that led to the violation:\n{}", lines.join("\n"));
+        println!("\nsteps that led to the violation:\n{}", highlight(&lines.join("\n")));
     } else if !report.blamed.is_empty() {
         println!("\noperations involved in the violation:");
         print!("{}", report.history.of(&report.blamed).to_jsonl());
@@ -52,7 +53,7 @@ pub(super) fn print_steps(report: &Report) {
         let mut scenario = report.scenario.clone();
         scenario.config.trace_line_count = LAST_EVENT_COUNT;
         let events = run_scenario(scenario, &|| true).last_events;
-        println!("\nlast events before the violation:\n{}", events.join("\n"));
+        println!("\nlast events before the violation:\n{}", highlight(&events.join("\n")));
     }
     print_network(report);
 }

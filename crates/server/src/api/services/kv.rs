@@ -19,7 +19,7 @@ use super::{
     reserving::Delivery,
 };
 use crate::{
-    observe::tracer::{TracedGet, TracedPut},
+    observe::tracer::{Caller, TracedGet, TracedPut},
     runtime::driver::TableRequest,
 };
 
@@ -35,12 +35,17 @@ impl Service {
         let traced = tracer.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(metadata).ok().flatten();
-            let traced = TracedGet::new(session, &range.key);
+            let traced = TracedGet::new(Caller::new(metadata, session), &range.key);
             (tracer, tracer.on_request(trace_token(metadata), &traced.received()), traced)
         });
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         let replicated = if self.replicates_reads() { replicated_read(&range) } else { None };
+        if let Some(log) = &self.0.edge.command_log
+            && replicated.is_none()
+        {
+            log.on_read(&range);
+        }
         let (mut response, mut reservation) = match replicated {
             // Boxing keeps the future of an ordinary read small.
             Some(request) => Box::pin(self.read_through_log(request, range.key.len())).await?,
@@ -83,7 +88,7 @@ impl Service {
         let session = session_of(metadata)?;
         let size_bytes = put.encoded_len();
         let traced = self.0.edge.tracer.as_deref().map(|tracer| {
-            let traced = TracedPut::new(session, &put.key, &put.value);
+            let traced = TracedPut::new(Caller::new(metadata, session), &put.key, &put.value);
             (tracer, tracer.on_request(trace_token(metadata), &traced.received()), traced)
         });
         let put = Request::Put(convert::put_request(put));

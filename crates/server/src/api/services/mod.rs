@@ -299,6 +299,9 @@ impl Service {
         let incarnation = self.0.incarnation;
         let origin = Origin { member, incarnation, ticket: Ticket::ZERO };
         let mut command = Command { session, ..Command::new(origin, 0, request).by(by) };
+        if let Some(log) = &self.0.edge.command_log {
+            log.on_command(&command);
+        }
         match self.submit_command(&mut command, size_bytes).await? {
             Outcome::Done(result) => {
                 proposal.done();

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
 use kvraft_coord::{Event, MemberEntry};
-use kvraft_trace::action::Action;
+use kvraft_trace::action::{Action, format_view};
 
 use crate::observe::tracer::Tracer;
 
@@ -66,10 +65,8 @@ pub(super) fn trace_action(event: &Event) -> Option<Action> {
         Event::ServerJoined(id) => Action::ServerJoinedRecvd { server_id: *id },
         Event::AllServersJoined => Action::AllServersJoined {},
         Event::ServerFailed(id) => Action::ServerFail { server_id: *id },
-        Event::ClusterView(view) => {
-            let bytes: Vec<u8> = view.iter().filter_map(|id| u8::try_from(*id).ok()).collect();
-            let view = base64::engine::general_purpose::STANDARD.encode(bytes);
-            Action::NewClusterView { view }
+        Event::ClusterView(ids) => {
+            Action::NewClusterView { view: format_view(ids.iter().copied()) }
         }
         Event::NewLeader(id) => Action::LeaderReconfigDone { server_id: *id },
         // Leave the `token` field empty, as in append requests: the trace token is created only

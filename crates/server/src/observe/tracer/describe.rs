@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvraft_base::{Entry as LogEntry, EntryKind, Index, MemberId, Position, Term};
-use kvraft_kv::{Command as KvCommand, Request, SessionOp};
+use kvraft_kv::{Command as KvCommand, Request, RequestOp, SessionOp};
 use kvraft_net::recorder::text;
+use kvraft_proto::{METADATA_TRACE, METADATA_TRACE_NAME};
 use kvraft_raft::{AppendOutcome, Body, Event, Message};
 use kvraft_replica::Frame;
 use kvraft_trace::{
@@ -13,8 +14,10 @@ use kvraft_trace::{
         Action, AppendRequest, AppendResponse, ClientInfo, Command, Entry, VoteRequest,
         VoteResponse,
     },
+    clock::is_identity,
     token::Token,
 };
+use tonic::codegen::http::HeaderMap;
 
 /// The highest term and match index in the traced responses sent to, or received from, each peer.
 ///
@@ -190,16 +193,10 @@ fn vote_response(message: &Message) -> Option<VoteResponse> {
     Some(VoteResponse { term: term.0, voter_id: message.from.0, granted, pre_vote })
 }
 
-// The values of `Command::kind`.
-const KIND_PUT: u64 = 1;
-const KIND_DELETE: u64 = 3;
-const KIND_OTHER: u64 = 4;
-const KIND_MEMBERS: u64 = 5;
-
 fn entry(entry: &LogEntry) -> Entry {
     let command = match entry.kind {
         EntryKind::Noop => Command::default(),
-        EntryKind::Config => Command { kind: KIND_MEMBERS, ..Command::default() },
+        EntryKind::Config => Command { kind: "Members".into(), ..Command::default() },
         EntryKind::Command => command(&entry.payload),
     };
     Entry { term: entry.term.0, command, index: entry.index.0 }
@@ -207,32 +204,33 @@ fn entry(entry: &LogEntry) -> Entry {
 
 fn command(payload: &Bytes) -> Command {
     let Ok(decoded) = KvCommand::decode(payload.clone()) else {
-        return Command { kind: KIND_OTHER, ..Command::default() };
+        return Command { kind: "Undecodable".into(), ..Command::default() };
     };
-    let (kind, key, val) = match &decoded.request {
-        Request::Put(put) => (KIND_PUT, text(&put.key), text(&put.value)),
-        Request::DeleteRange(delete) => (KIND_DELETE, text(&delete.key), String::new()),
-        Request::Txn(_)
-        | Request::Compact(_)
-        | Request::OpenSession { .. }
-        | Request::CloseSession { .. }
-        | Request::GrantLease { .. }
-        | Request::RevokeLease { .. }
-        | Request::TendLeases { .. }
-        | Request::Auth(_)
-        | Request::SetLimits(_)
-        | Request::SetAlarm { .. }
-        | Request::SetQuota { .. }
-        | Request::RaiseVersion { .. } => {
-            (KIND_OTHER, String::new(), text(kvraft_kv::describe(payload).as_bytes()))
-        }
+    let described = || Command::described(text(kvraft_kv::describe(payload).as_bytes()));
+    let keyed = |kind: &str, key, val| Command {
+        kind: kind.into(),
+        key: text(key),
+        val,
+        ..Command::default()
     };
-    let client_info = decoded.session.map(client_info).unwrap_or_default();
-    Command { kind, key, val, client_info }
-}
-
-fn client_info(session: SessionOp) -> ClientInfo {
-    ClientInfo { client_id: session.client.0.to_string(), op_id: session.op.0 }
+    let command = match &decoded.request {
+        Request::Put(put) => keyed("Put", &put.key, text(&put.value)),
+        Request::DeleteRange(delete) => keyed("Delete", &delete.key, described().val),
+        Request::Txn(txn) => match (&txn.compare[..], &txn.success[..], &txn.failure[..]) {
+            // `replicate-reads` appends a get in this form.
+            ([], [RequestOp::Range(range)], []) if range.range_end.is_empty() => {
+                keyed("Get", &range.key, String::new())
+            }
+            _ => described(),
+        },
+        _ => described(),
+    };
+    let client_info = |session: SessionOp| ClientInfo {
+        session: Some(session.client.0),
+        op_id: session.op.0,
+        ..ClientInfo::default()
+    };
+    Command { client_info: decoded.session.map(client_info).unwrap_or_default(), ..command }
 }
 
 /// Returns the actions for a Raft event.
@@ -266,55 +264,74 @@ pub(super) fn event(me: MemberId, event: &Event) -> Vec<Action> {
     }]
 }
 
+/// The client and the operation of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    /// The client's name. Empty unless the client traces.
+    client_id: String,
+    /// 0 if the request has no session.
+    session: Option<u64>,
+    op_id: u64,
+}
+
+impl Caller {
+    pub(crate) fn new(metadata: &HeaderMap, session: Option<SessionOp>) -> Self {
+        let text_of = |key| str::from_utf8(metadata.get(key)?.as_bytes()).ok();
+        let token = text_of(METADATA_TRACE).and_then(|token| Token::from_base64(token).ok());
+        let name = token.as_ref().map(|token| &*token.sender).or(text_of(METADATA_TRACE_NAME));
+        Self {
+            client_id: name.filter(|name| is_identity(name)).unwrap_or_default().to_owned(),
+            session: Some(session.map_or(0, |session| session.client.0)),
+            op_id: session.map_or(0, |session| session.op.0),
+        }
+    }
+}
+
 /// The trace fields of a client's put.
 #[derive(Clone, Debug)]
 pub(crate) struct TracedPut {
-    info: ClientInfo,
+    caller: Caller,
     key: String,
     value: String,
 }
 
 impl TracedPut {
-    pub(crate) fn new(session: Option<SessionOp>, key: &[u8], value: &[u8]) -> Self {
-        let info = session.map(client_info).unwrap_or_default();
-        Self { info, key: text(key), value: text(value) }
+    pub(crate) fn new(caller: Caller, key: &[u8], value: &[u8]) -> Self {
+        Self { caller, key: text(key), value: text(value) }
     }
 
     pub(crate) fn received(&self) -> Action {
-        let Self { info, key, value } = self.clone();
-        Action::PutRecvd { client_id: info.client_id, op_id: info.op_id, key, value }
+        let Self { caller: Caller { client_id, session, op_id }, key, value } = self.clone();
+        Action::PutRecvd { client_id, op_id, key, value, session }
     }
 
     pub(crate) fn committed(self, revision: i64) -> Action {
-        let Self { info, key, value } = self;
-        let revision = Some(revision);
-        Action::PutCommitted { client_id: info.client_id, op_id: info.op_id, key, value, revision }
+        let Self { caller: Caller { client_id, session, op_id }, key, value } = self;
+        Action::PutCommitted { client_id, op_id, key, value, revision: Some(revision), session }
     }
 }
 
 /// The trace fields of a client's single-key get.
 #[derive(Clone, Debug)]
 pub(crate) struct TracedGet {
-    /// The client and operation ids. They have default values unless the get carries session
-    /// metadata.
-    info: ClientInfo,
+    caller: Caller,
     key: String,
 }
 
 impl TracedGet {
-    pub(crate) fn new(session: Option<SessionOp>, key: &[u8]) -> Self {
-        Self { info: session.map(client_info).unwrap_or_default(), key: text(key) }
+    pub(crate) fn new(caller: Caller, key: &[u8]) -> Self {
+        Self { caller, key: text(key) }
     }
 
     pub(crate) fn received(&self) -> Action {
-        let ClientInfo { client_id, op_id } = self.info.clone();
-        Action::GetRecvd { client_id, op_id, key: self.key.clone() }
+        let Self { caller: Caller { client_id, session, op_id }, key } = self.clone();
+        Action::GetRecvd { client_id, op_id, key, session }
     }
 
     /// Returns the action for the get's result. A missing value is recorded as an empty string.
     pub(crate) fn answered(self, value: Option<&[u8]>) -> Action {
-        let ClientInfo { client_id, op_id } = self.info;
+        let Self { caller: Caller { client_id, session, op_id }, key } = self;
         let value = value.map(text).unwrap_or_default();
-        Action::GetCommitted { client_id, op_id, key: self.key, value }
+        Action::GetCommitted { client_id, op_id, key, value, session }
     }
 }

@@ -283,7 +283,10 @@ impl World {
         let Some(gate) = gate else { return Admission::Serve };
         let admission = gate.admit_for(need, self.local_time(id));
         if admission != Admission::Serve {
-            self.record_decision(id, "catch-up", || plain(&admission));
+            self.record_decision(id, "catch-up", || {
+                let verb = if admission == Admission::Reject { "rejects" } else { "delays" };
+                format!("{verb} a request until this server has caught up")
+            });
         } else if need == Need::CurrentState
             && self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader())
         {

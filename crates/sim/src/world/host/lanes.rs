@@ -389,7 +389,10 @@ impl World {
             RaftEvent::CommitAdvanced { .. } => self.ledger.end().0,
             _ => digest(debug_text(event).as_bytes()),
         };
-        self.trace_server(id, "raft", hash, || raft_event_line(event));
+        self.trace_server(id, "raft", hash, || match event {
+            RaftEvent::CommitAdvanced { commit } => format!("commits up to entry {commit}"),
+            _ => raft_event_line(event),
+        });
         self.counts.on_event(event);
         self.publish(&Notice::Raft(id, event));
         let milestone = match event {

@@ -80,9 +80,8 @@ pub(super) fn describe_frame(
         Frame::Room { refuses_growth } => {
             event("Room").with("nearly full", refuses_growth.to_string())
         }
-        Frame::DeletionLimit(limit) => {
-            event("DeletionLimit").with("bytes", limit.map_or(u64::MAX, |it| it.size_bytes))
-        }
+        Frame::DeletionLimit(Some(limit)) => event("DeletionLimit").with("bytes", limit.size_bytes),
+        Frame::DeletionLimit(None) => event("DeletionLimit"),
         Frame::Integrity(message) => event("Integrity").with("bytes", message.len() as u64),
         Frame::Limits(limits) => event("Limits").with("what", limits.to_string()),
         Frame::Priority { priority, is_ready } => event("Priority")
