@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use redb::{Database, ReadableDatabase as _, TableDefinition};
+use redb::{
+    Database, ReadableDatabase as _, ReadableTable as _, TableDefinition, backends::FileBackend,
+};
 
 use super::KeyRange;
 use crate::file::TEMPORARY_FAILED;
@@ -39,7 +41,9 @@ pub(crate) struct SortedRows {
 impl LatestRows {
     pub(crate) fn new() -> Result<Self> {
         let file = tempfile::tempfile().context(TEMPORARY_FAILED)?;
-        let database = Database::builder().set_cache_size(CACHE_SIZE_BYTES).create_file(file);
+        let backend = FileBackend::new(file);
+        let database =
+            Database::builder().set_cache_size(CACHE_SIZE_BYTES).create_with_backend(backend);
         let rows = SortedRows { database: database.context(TEMPORARY_FAILED)?, size_bytes: 0 };
         Ok(Self { rows, batch: BTreeMap::new(), batch_size_bytes: 0 })
     }

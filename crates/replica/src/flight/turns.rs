@@ -1,6 +1,8 @@
 //! The records of a flight recording: a state image, and the inputs and results of each call of
 //! `step` (a turn).
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Instant, Reader, Writer, limits};
 use serde::{Deserialize, Serialize};
@@ -89,7 +91,7 @@ impl Image {
     /// # Errors
     /// [`ImageError`] if it is damaged or from another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
-        let invalid = |error: postcard::Error| ImageError(error.to_string());
+        let invalid = |error: postcard::DeserializerError<_, _>| ImageError(error.to_string());
         let (mut image, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(invalid)?;
         if let Some(machine) = &mut image.machine
             && !rest.is_empty()
@@ -108,9 +110,13 @@ impl Image {
 
 /// Allocates once. An image holds the whole log window, and a growing buffer would need up to three
 /// times its size.
-fn append_encoded(mut bytes: Vec<u8>, value: &impl Serialize) -> postcard::Result<Vec<u8>> {
-    bytes.reserve_exact(postcard::experimental::serialized_size(value)?);
-    postcard::to_extend(value, bytes)
+fn append_encoded(
+    mut bytes: Vec<u8>,
+    value: &impl Serialize,
+) -> Result<Vec<u8>, postcard::SerializerError<Infallible, Infallible>> {
+    bytes.reserve_exact(postcard::serialized_size(value)?);
+    postcard::to_extend(value, &mut bytes)?;
+    Ok(bytes)
 }
 
 /// The inputs of a turn.

@@ -55,6 +55,7 @@ use std::{
 };
 
 use kvraft_base::{Damage, DiskFile, checksum_seeded};
+use redb::BackendError;
 
 pub(super) use self::damaged_file::DamagedFile;
 use self::verify::AccessedBlocks;
@@ -477,36 +478,36 @@ impl State {
 pub(super) struct Backend(pub(super) std::sync::Arc<Blocks>);
 
 impl redb::StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.attempt(|blocks| {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.attempt(|blocks| {
             if offset < BLOCK_SIZE {
                 blocks.read_header(offset, out)
             } else {
                 blocks.read_blocks(offset, out).map(|()| blocks.on_access(offset, out.len()))
             }
-        })
+        })?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.attempt(|blocks| blocks.resize(len))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.attempt(|blocks| blocks.resize(len))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.attempt(Blocks::sync)
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.attempt(Blocks::sync)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.attempt(|blocks| {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.attempt(|blocks| {
             if offset < BLOCK_SIZE {
                 blocks.write_header(offset, data)
             } else {
                 blocks.write_blocks(offset, data).map(|()| blocks.on_access(offset, data.len()))
             }
-        })
+        })?)
     }
 }
 

@@ -41,7 +41,9 @@ use kvraft_base::{
     Checkpoint, Damage, Disk, DiskError, META_APPLIED, META_MEMBERS, Members, Position, Reader,
     Records, RowVisitor, TableId, TableOp, Writer,
 };
-use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{
+    Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+};
 
 pub(crate) use self::{
     blocks::binding::{is_table, read_binding, write_binding},

@@ -13,7 +13,7 @@
 use std::ops::ControlFlow;
 
 use kvraft_base::{Damage, Position, Reader, Writer};
-use redb::{ReadableDatabase, TableDefinition, WriteTransaction};
+use redb::{ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::{Definition, Store, changes::RowTable, view::TableView};
 

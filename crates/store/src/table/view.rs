@@ -23,7 +23,7 @@ use super::{Store, changes::RowTable, records::SegmentView};
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// A key or value, borrowed from its page.
-pub(super) type Field = AccessGuard<'static, &'static [u8]>;
+pub(super) type Field<'a> = AccessGuard<'a, &'static [u8]>;
 
 /// One committed state of the table. It keeps the file open, like [`super::TableReader`].
 pub struct TableView {
@@ -81,10 +81,10 @@ impl TableView {
     }
 
     /// Runs `read` on a table. A table that does not exist yields the default.
-    fn with_rows<T: Default>(
-        &self,
+    fn with_rows<'a, T: Default>(
+        &'a self,
         table: RowTable,
-        read: impl FnOnce(&Rows) -> Result<T, redb::StorageError>,
+        read: impl FnOnce(&'a Rows) -> Result<T, redb::StorageError>,
     ) -> Result<T, Damage> {
         let result = self.rows(table)?.map(read).transpose();
         Ok(result.map_err(|error| self.store.fault(&error))?.unwrap_or_default())
@@ -111,8 +111,9 @@ impl TableView {
         &self,
         table: RowTable,
         first: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Field, Field), Damage>> + use<'_>, Damage> {
-        let mut rows = self.with_rows(table, |rows| rows.range::<&[u8]>(first..).map(Some))?;
+    ) -> Result<impl Iterator<Item = Result<(Field<'_>, Field<'_>), Damage>> + use<'_>, Damage>
+    {
+        let mut rows = self.with_rows(table, |rows| rows.range(first..).map(Some))?;
         let next = std::iter::from_fn(move || rows.as_mut()?.next());
         Ok(next.map(|row| row.map_err(|error| self.store.fault(&error))))
     }

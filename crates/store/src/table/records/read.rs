@@ -175,7 +175,7 @@ impl TableView {
     pub(super) fn extents(
         &self,
         first: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Field, Extent), Damage>> + use<'_>, Damage> {
+    ) -> Result<impl Iterator<Item = Result<(Field<'_>, Extent), Damage>> + use<'_>, Damage> {
         Ok(self.range(RowTable::Blocks, first)?.map(|row| {
             let (key, row) = row?;
             let extent = Extent::decode(&mut row.value());
