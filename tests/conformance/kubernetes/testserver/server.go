@@ -27,9 +27,12 @@ import (
 // patience is how long a server may take to start, or to end after it was asked to.
 const patience = 60 * time.Second
 
-// NewTestConfig gives what a test may change before the server starts. Of all fields, only the
-// addresses and the interval of progress notices are passed on.
-func NewTestConfig(t testing.TB) *embed.Config {
+// T is the type of a test in the signatures of Kubernetes' other packages.
+type T = testing.TB
+
+// newTestConfig returns the settings that a test may change before the server starts. Only the
+// addresses and the interval of progress notifications are passed to the server.
+func newTestConfig(t testing.TB) *embed.Config {
 	t.Helper()
 	ports, _ := launcher.ClaimPorts(t)
 	config := embed.NewConfig()
@@ -41,10 +44,11 @@ func NewTestConfig(t testing.TB) *embed.Config {
 
 // RunEtcd starts the server, and gives a client whose reads are counted, as the tests expect. The
 // server ends with the test.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+func RunEtcd(t testing.TB, changes ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if config == nil {
-		config = NewTestConfig(t)
+	config := newTestConfig(t)
+	for _, change := range changes {
+		change(config)
 	}
 	if !config.ClientTLSInfo.Empty() {
 		t.Fatal("this server is started without TLS")

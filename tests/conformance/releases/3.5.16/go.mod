@@ -1,6 +1,6 @@
 module kvraft/conformance/releases/3.5.16
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdutl/v3

@@ -1,6 +1,6 @@
 module kvraft/conformance/table/go-3.4
 
-go 1.26.0
+go 1.27.0
 
 // Release 3.4.13, whose tag is not a valid version of this module.
 require go.etcd.io/etcd v0.5.0-alpha.5.0.20200910180754-dd1b699fc489
