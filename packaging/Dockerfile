@@ -3,7 +3,7 @@
 #   docker build -f packaging/Dockerfile -t kvraft .
 #   docker run -p 127.0.0.1:2379:2379 -v kvraft:/var/lib/kvraft kvraft
 #   docker run kvraft etcd --name a --initial-cluster …
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends libssl-dev pkg-config
 WORKDIR /src

@@ -18,12 +18,12 @@ jobs:
     # `.ci/run` installs Debian's packages. Ubuntu offers Chromium only as a snap.
     container:
       # A newer compiler has new lints, which would change the verdict on an old commit.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # An init process reaps orphans, and Chromium needs more shared memory.
       options: --init --shm-size=1g
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
         with:
           # The compatibility checks build earlier commits.
           fetch-depth: 0
@@ -32,14 +32,19 @@ jobs:
         with:
           go-version-file: tests/conformance/go.mod
           cache-dependency-path: tests/conformance/**/go.sum
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
       # `.ci/run` installs the programs that Debian lacks with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # The builds of `actions/setup-python` are for Ubuntu, and the container has Debian.
+      - name: install Python
+        run: |
+          micromamba create -q -y -p /opt/python -c conda-forge "python=$(cat .python-version)"
+          ln -s /opt/python/bin/python3 /usr/local/bin/python3
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
@@ -54,7 +59,7 @@ jobs:
         timeout-minutes: 55
       - name: keep the logs of failed tests
         if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: |
@@ -69,7 +74,7 @@ jobs:
       RUSTUP_TOOLCHAIN: stable
       CARGO_INCREMENTAL: "0"
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: |

@@ -15,13 +15,13 @@ concurrency:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 150
     outputs:
       names: ${{ steps.plan.outputs.names }}
       seed: ${{ steps.plan.outputs.seed }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -36,7 +36,7 @@ jobs:
         run: |
           rustup component add llvm-tools
           cargo xtask pgo
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: kvraft
           path: target/pgo/kvraft
@@ -47,7 +47,7 @@ jobs:
     needs: build
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # An init process reaps orphans, and Chromium needs more shared memory. Some steps create
       # network namespaces and mount file systems.
       options: --init --shm-size=1g --privileged
@@ -57,7 +57,7 @@ jobs:
       matrix:
         name: ${{ fromJSON(needs.build.outputs.names) }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
         with:
           # The compatibility checks build earlier commits.
           fetch-depth: 0
@@ -66,18 +66,30 @@ jobs:
         with:
           go-version-file: tests/conformance/go.mod
           cache-dependency-path: tests/conformance/**/go.sum
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: stCarolas/setup-maven@v5
+        with:
+          maven-version: 3.10.3
       # `.ci/run` installs the programs that Debian lacks with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # The builds of `actions/setup-python` are for Ubuntu, and the container has Debian.
+      - name: install Python
+        run: |
+          micromamba create -q -y -p /opt/python -c conda-forge "python=$(cat .python-version)"
+          ln -s /opt/python/bin/python3 /usr/local/bin/python3
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: kvraft
           path: target/given
@@ -93,7 +105,7 @@ jobs:
         timeout-minutes: 120
       - name: keep the logs of a failed step
         if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.name }}
           overwrite: true

@@ -15,12 +15,12 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 60
     outputs:
       seeds: ${{ steps.seeds.outputs.seeds }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       # Chosen once, so that shards that start on different days belong to the same sweep.
@@ -33,7 +33,7 @@ jobs:
           first=$((day * 20000))
           echo "seeds=${SEEDS:-$first..$((first + 20000))}" | tee -a "$GITHUB_OUTPUT"
       - run: cargo build --locked --profile quick --package kvraft
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: kvraft
           path: target/quick/kvraft
@@ -48,7 +48,7 @@ jobs:
       matrix:
         shard: [1, 2, 3, 4, 5, 6, 7, 8]
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: kvraft
       - name: simulate
@@ -60,7 +60,7 @@ jobs:
         run: |
           chmod +x kvraft
           ./kvraft sim --seeds "$SEEDS" --shard "$INDEX/$COUNT" --stats --json > "shard-$INDEX.json"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: ${{ !cancelled() }}
         with:
           name: shard-${{ matrix.shard }}
@@ -75,7 +75,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - name: merge the summaries
