@@ -330,13 +330,16 @@ impl Command {
         Self { kind: name.into(), val: description, ..Self::default() }
     }
 
-    /// Formats the command as `kvraft log` does: `Put(k,v)`.
+    /// Formats the command as `kvraft log` does, without its session: `Put(k,v)`.
     pub(crate) fn text(&self) -> String {
-        let Self { kind, key, val, .. } = self;
+        let Self { kind, key, val, client_info } = self;
         match kind.name() {
             "Put" => format!("Put({key},{val})"),
             _ if !val.is_empty() => {
-                val.rsplit_once(" session=").map_or(val.as_str(), |(text, _)| text).to_owned()
+                let operation = client_info.operation();
+                let suffix =
+                    operation.map(|it| format!(" session={} op={}", it.session, it.number));
+                val.strip_suffix(&suffix.unwrap_or_default()).unwrap_or(val).to_owned()
             }
             name @ ("Get" | "Delete") => format!("{name}({key})"),
             name => name.to_owned(),

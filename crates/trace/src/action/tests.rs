@@ -58,10 +58,11 @@ fn bodies_match_the_go_format() {
 fn entries_of_all_formats_have_the_same_text() {
     let text = |json: &str| serde_json::from_str::<Command>(json).unwrap().text();
     assert_eq!(text(r#"{"Kind":0,"Key":"","Val":""}"#), "No-Op");
-    assert_eq!(
-        text(r#"{"Kind":4,"Key":"","Val":"Txn(Put(k,v)) session=2 op=1"}"#),
-        "Txn(Put(k,v))"
-    );
+    let older = r#"{"Kind":4,"Key":"","Val":"Txn(Put(k,v)) session=2 op=1",
+        "ClientInfo":{"ClientId":"2","OpId":1}}"#;
+    assert_eq!(text(older), "Txn(Put(k,v))");
+    let deletion = r#"{"Kind":"Delete","Key":"a session=1","Val":"DeleteRange(a session=1)"}"#;
+    assert_eq!(text(deletion), "DeleteRange(a session=1)");
     assert_eq!(text(r#"{"Kind":2,"Key":"k","Val":""}"#), "Get(k)");
     assert_eq!(text(r#"{"Kind":"Get","Key":"k","Val":""}"#), "Get(k)");
     let described = serde_json::to_string(&Command::described("Compact(7)".into())).unwrap();
