@@ -73,6 +73,8 @@ fn trace_has_one_name_for_each_client_and_readable_records() {
     system.start("server 3");
     system.common_log();
     stop_all(&mut system);
+    let warnings = system.stderr("tracing-server");
+    assert!(!warnings.contains("connection failed"), "{warnings}");
 
     let log = Log::read(system.read("trace_output.log").as_bytes()).unwrap();
     let mut names = BTreeMap::<String, BTreeSet<String>>::new();

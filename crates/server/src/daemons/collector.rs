@@ -195,8 +195,10 @@ async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: Cancell
         let ended = receive_records(stream, &nodes, &files, &mut identity).await;
         nodes.lock().disconnect(&identity);
         match ended {
-            Ok(()) => tracing::info!(%from, identity, "node disconnected"),
-            Err(error) => tracing::warn!(%from, identity, %error, "node connection failed"),
+            Err(error) if !is_closed_by_node(&error) => {
+                tracing::warn!(%from, identity, %error, "node connection failed");
+            }
+            _ => tracing::info!(%from, identity, "node disconnected"),
         }
     };
     stop.run_until_cancelled(port.serve(CONNECTIONS_MAX, handle)).await;
@@ -204,6 +206,11 @@ async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: Cancell
     let lost = nodes.lock().final_placeholders();
     // The send fails only if the file writer has failed, and that task reports its own error.
     drop(files.send(lost).await);
+}
+
+/// A node that stops closes its connection without waiting for the last acknowledgement.
+fn is_closed_by_node(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }
 
 /// Serves one node's connection. Sets `identity` after the handshake, so that the caller has it
