@@ -125,6 +125,8 @@ const CONSTANT_FIELDS: &[&str] = &[
     "raft.lease.margin",
     // This records the order of a written plan's lines, and is no setting.
     "uncapped_sizes",
+    // Only a plain run omits this check.
+    "probes_servers",
     // These affect only the simulator. Except in a storm, a seed leaves some servers broken.
     "trace_line_count",
     "leave_broken",
