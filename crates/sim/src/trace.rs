@@ -80,7 +80,7 @@ impl fmt::Display for TraceLine {
         let Self { number, at, node, kind, detail } = self;
         let node = node.map_or_else(|| "world".to_owned(), |node| node.to_string());
         let detail = shorten_numbers(detail);
-        let line = format!("{number:>8} {:>14} {node:<5} {kind:<12} {detail}", at.to_string());
+        let line = format!("{number:>8} {:>14} {node:<5} {kind:<15} {detail}", at.to_string());
         f.write_str(line.trim_end())
     }
 }

@@ -92,6 +92,17 @@ fn page_of_a_plain_run_shows_each_client_return_to_its_server() {
 }
 
 #[test]
+fn trace_of_a_plain_run_shows_results_without_internal_fields() {
+    let trace = kvraft("-n 3 -t --seed 1 --seconds 1 --ops-max 10 --trace");
+    for result in ["put done (revision 2)", "get finds nothing", "get finds \"k"] {
+        assert!(trace.contains(result), "{result} is not in:\n{trace}");
+    }
+    for internal in ["deferred", "instant", "permission"] {
+        assert_eq!(trace.lines().find(|line| line.contains(internal)), None);
+    }
+}
+
+#[test]
 fn plain_runs_can_be_swept() {
     let summary = kvraft("-n 3 -t --seeds 0..3 --seconds 3 --ops-max 10");
     assert!(summary.contains("clean: no rule was broken in 3 seeds"), "{summary}");

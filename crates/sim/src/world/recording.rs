@@ -31,7 +31,7 @@ use self::{
 use super::{World, host::server::writes};
 use crate::{network::Endpoint, types::Violation};
 
-pub(crate) use messages::{message_line, raft_event_line};
+pub(crate) use messages::{message_line, outcome_line, raft_event_line};
 
 /// The send events of the messages in one frame. Empty if nothing is recorded.
 #[derive(Clone, Copy, Debug, Default)]

@@ -11,8 +11,7 @@ use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
 use super::scheduling::Sender;
 use crate::{
     types::Counter,
-    wording::brief,
-    world::{Cause, LANE_DELAY, World, observers::Notice},
+    world::{Cause, LANE_DELAY, World, observers::Notice, recording::outcome_line},
 };
 
 /// The origin of a request.
@@ -138,7 +137,7 @@ impl World {
     pub(in crate::world) fn send_reply(&mut self, id: MemberId, reply: Reply) {
         let hash = reply.ticket.0 ^ reply.index.0 << 20;
         self.trace_server(id, "reply", hash, || {
-            format!("ticket {} {}", reply.ticket, brief(&reply.outcome))
+            format!("ticket {}: {}", reply.ticket, outcome_line(&reply.outcome))
         });
         self.counts
             .add(Counter::Busy, u64::from(matches!(reply.outcome, Outcome::Failed(Failure::Busy))));

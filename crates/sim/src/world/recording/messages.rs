@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Escaped, Instant, Members};
-use kvraft_kv::{Command, Request, RequestOp};
+use kvraft_kv::{Answer, Command, PutResponse, RangeResponse, Request, RequestOp, Response};
 use kvraft_raft::{AppendOutcome, Body, Event as Raft, Message};
 use kvraft_replica::{Frame, Outcome, SEQ_HELD};
 use kvraft_trace::{
@@ -12,7 +12,7 @@ use kvraft_trace::{
     sentences,
 };
 
-use crate::wording::{debug_text, plain};
+use crate::wording::{brief, debug_text, plain};
 
 /// Describes a sent message for a trace line.
 pub(crate) fn message_line(message: &Message) -> String {
@@ -33,6 +33,26 @@ pub(crate) fn raft_event_line(event: &Raft) -> String {
         field.value = plain(reason).into();
     }
     recorded.as_ref().and_then(sentences::action_with_fields).unwrap_or_else(|| plain(event))
+}
+
+/// Describes a response for a trace line. That of a simple put or get omits its empty fields.
+pub(crate) fn outcome_line(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Done(Ok(Response::Put(PutResponse {
+            revision,
+            prev_kv: None,
+            deferred: None,
+        }))) => format!("put done (revision {revision})"),
+        Outcome::Answered(Ok(Answer::Range(RangeResponse { revision, count: 0, .. }))) => {
+            format!("get finds nothing (revision {revision})")
+        }
+        Outcome::Answered(Ok(Answer::Range(RangeResponse { revision, count: 1, kvs, .. })))
+            if let [pair] = &kvs[..] =>
+        {
+            format!("get finds {} = {} (revision {revision})", brief(&pair.key), brief(&pair.value))
+        }
+        _ => brief(outcome),
+    }
 }
 
 /// Returns a send event for each message in a frame.
