@@ -167,7 +167,9 @@ fn servers_print_each_command_and_its_replication() {
     // The first put may share its request with the entries of the cluster's start.
     system.send(CLIENT, "put first 1\nput color blue\nget color\n");
     system.finish(CLIENT);
-    system.run(&format!("user add alice:secret --coord {}", system.coordinator()));
+    let coordinator = system.coordinator();
+    system.run(&format!("user add alice:secret --coord {coordinator} --command-timeout 5m"));
+    system.wait_for("server 1", "received client command=AddUser");
     let without_numbers = |text: &str| text.replace(char::is_numeric, "");
     let printed = without_numbers(&system.stderr("server 1"));
     for line in code_blocks(PAGE, "text")[0].lines() {
