@@ -68,7 +68,7 @@ fn command_reference_matches_help() {
         `kvraft COMMAND --help` and `man kvraft-COMMAND` have each command's flags and examples.\n\
         Times and sizes have [units](configuration.md#units).\n\
         If its output closes, as with `| head`, a command finishes and keeps its exit code.\n\
-        Only `watch`, `lease`, `lock`, `elect`, `top`, `follow` and \
+        Only `watch`, `lease`, `lock`, `elect`, `top`, `follow`, `log --follow` and \
         `backup --continuous` stop there, with 0; `follow --finish` stops with 1.\n"
         .to_owned();
     let mut codes = String::new();
