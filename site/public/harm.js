@@ -30,7 +30,7 @@ export function findHarm(start) {
 
 /**
  * Returns the last step of a rule, in which a client reads the key.
- * @param {ReturnType<findHarm>} harm
+ * @param {ReturnType<typeof findHarm>} harm
  * @param {number[] | undefined} logs
  * @param {string} conclusion
  * @returns {Step}

@@ -68,7 +68,7 @@ function describeProcess(event) {
     Resume: `${node} resumes, and reads the messages that have arrived meanwhile.`,
     Start: `${node} restarts, and reads term ${term}${ballot} and its log from disk.`,
   };
-  return { text: texts[/** @type {keyof texts} */ (kind)] };
+  return { text: texts[/** @type {keyof typeof texts} */ (kind)] };
 }
 
 /** @type {Describer} */

@@ -47,8 +47,13 @@ const call = (port: number, method: string) =>
 
 const hasKey = async (port: number) => "kvs" in (await (await call(port, "range")).json());
 
+type TextRequest = Pick<RequestInit, "method" | "mode" | "referrerPolicy"> & {
+  headers?: Record<string, string>;
+  body?: string;
+};
+
 /** Sends a request from the page. Returns its status, or 0 if the browser hides the response. */
-const send = (page: Page, url: string, options: RequestInit = {}) =>
+const send = (page: Page, url: string, options: TextRequest = {}) =>
   page.evaluate(
     async ([url, options]) => (await fetch(url, options).catch(() => null))?.status ?? 0,
     [url, options] as const,
