@@ -23,8 +23,7 @@ export class Faults {
     const hasDown = servers.some(({ state }) => state === "down");
     const isLeaderUp = leader !== undefined && leader.state !== "down";
     return [
-      // This names the leader that the user sees. The cluster's own lookup has no credentials, and
-      // could find a successor.
+      // This names the leader that the user sees. The cluster's own lookup could find a successor.
       this.#button("Kill the leader", `kill ${leader?.number}`, isLeaderUp),
       this.#button("Restart all", "restart all", hasDown),
       has_proxies

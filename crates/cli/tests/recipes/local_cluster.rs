@@ -140,6 +140,20 @@ fn structured_logs_show_one_leader_per_term_and_the_logs_agree() {
     assert!(puts.iter().all(|log| *log == puts[0] && log.contains("Put(round,3)")), "{puts:#?}");
 }
 
+#[test]
+fn leader_is_found_although_its_status_needs_a_login() {
+    let script = "
+        kvraft cluster -n 3 --quiet >cluster.log &
+        kvraft user add root:secret --local
+        kvraft user grant-role root root --local
+        kvraft auth enable --local
+        kvraft move-leader 2 --local --user root:secret
+        kvraft cluster kill leader
+        kvraft cluster stop";
+    let (_, output) = run("cluster-login", script);
+    assert!(output.contains("kill 2\n"), "{output}");
+}
+
 /// etcd has no sessions, and a script that only reads needs none.
 #[test]
 fn waiting_for_all_servers_opens_no_session() {
