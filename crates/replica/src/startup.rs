@@ -53,7 +53,9 @@ pub use self::{
         RestoredCopy,
     },
     root_password::{RootConditions, RootFile, RootStep},
-    start_revision::{START_REVISION_MAX, start_revision_above, start_revision_at},
+    start_revision::{
+        START_REVISION_MAX, start_revision_above, start_revision_at, time_of_revision,
+    },
 };
 
 /// A server changes its derived ids at most this often: before its first start, and once after it.

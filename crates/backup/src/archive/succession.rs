@@ -4,7 +4,8 @@
 //! ones as after a gap, so restores and expiry treat both clusters as one history.
 //!
 //! No cluster records its predecessor. The evidence is its id, if that derives from the same token,
-//! and the keys that it has inherited, which keep their revisions.
+//! and the keys that it has inherited, which keep their revisions. A restored copy, as for staging,
+//! has that evidence too. It differs only in that the archived cluster kept running beside it.
 //!
 //! Invariants:
 //! - every revision of a successor exceeds all archived ones, so a revision names one state;
@@ -21,6 +22,8 @@ use crate::{BackupError, EtcdFile, KEY, row_error};
 
 /// A recovery or restore raises the revision at least to this one, unless it is told otherwise.
 const RAISED_REVISION_MIN: Revision = Revision(1_000_000_000);
+/// The tolerated difference between the clocks of the backup and of the recovered server.
+const CLOCK_SKEW_MS_MAX: u64 = 5 * 60 * 1000;
 const SAMPLE_COUNT_MAX: usize = 1000;
 const SAMPLE_SIZE_BYTES_MAX: usize = 1 << 20;
 
@@ -42,6 +45,8 @@ pub struct Candidate {
     pub cluster: u64,
     /// Its current revision.
     pub revision: Revision,
+    /// A time at which it already existed, if its revision derives from a clock.
+    pub existed_at_ms: Option<u64>,
     /// The relation of its id to the archived one.
     pub kinship: Kinship,
     /// Whether a member of the archived cluster still responds, without a quorum.
@@ -60,6 +65,9 @@ pub enum Rejection {
     /// The candidate may be a copy, which has taken the address of a removed member.
     #[error("its id is unrelated, and a member of the saved cluster is still running")]
     OldMemberRuns,
+    /// The candidate is a copy or a foreign cluster, and lacks the writes since its start.
+    #[error("it was restored or recovered while the saved cluster was still running")]
+    RanConcurrently,
     /// See [`Evidence::Contradicting`].
     #[error("its keys differ from the saved ones")]
     DifferentKeys,
@@ -80,7 +88,7 @@ pub enum Evidence {
 }
 
 impl Candidate {
-    /// Checks all that needs no keys, and returns the last archived revision.
+    /// Runs the checks that need no keys, and returns the last archived revision.
     ///
     /// # Errors
     /// The outer error is a disk failure.
@@ -96,7 +104,14 @@ impl Candidate {
         if self.kinship == Kinship::Unrelated && self.has_old_member {
             return Ok(Err(Rejection::OldMemberRuns));
         }
-        let last_change = archive.end()?.place.map(|place| place.revision);
+        let end = archive.end()?;
+        if let Some(existed_at_ms) = self.existed_at_ms
+            && let Some(last_poll) = end.mark
+            && last_poll.wall_ms > existed_at_ms.saturating_add(CLOCK_SKEW_MS_MAX)
+        {
+            return Ok(Err(Rejection::RanConcurrently));
+        }
+        let last_change = end.place.map(|place| place.revision);
         let last_file = archive.bases.last().max(archive.logs.last()).copied();
         let last = last_change.max(last_file).unwrap_or_default();
         Ok(if self.revision > last { Ok(last) } else { Err(Rejection::NotRaised) })

@@ -20,6 +20,7 @@ use kvraft_client::{
 };
 use kvraft_launcher::Guard;
 use kvraft_migrate::continuous::{self, Policy};
+use kvraft_replica::startup::start_revision_at;
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio_util::sync::CancellationToken;
@@ -444,4 +445,30 @@ fn backup_rejects_a_cluster_with_the_same_id_after_a_compaction() {
     let mut backup = Backup::start(&folder, &server);
     assert!(!backup.running.wait_for_end(TEST_TIME_MAX).unwrap().success());
     assert!(backup.log().contains("the backup of another cluster"), "{}", backup.log());
+}
+
+/// The copy has the saved keys and a raised revision, and no member of the original responds.
+#[test]
+fn backup_rejects_a_copy_that_was_restored_while_the_original_ran() {
+    let mut server = cluster("continuous-copy", 1).remove(0);
+    let folder = server.data.with_extension("backups");
+    let (_, wall_ms) = save_write(&Backup::start(&folder, &server), &server, "saved");
+    let mut restore = |minutes_ago: u64| {
+        server.kill();
+        fs::remove_dir_all(&server.data).unwrap();
+        let start = start_revision_at(wall_ms - minutes_ago * 60_000).unwrap();
+        let start = format!("--start-revision={start}");
+        success(&run(&["restore", text(&folder), &start, "--data-dir", text(&server.data)]));
+        server.start(&[]);
+        server.put("written", "later");
+        let backup = Backup::start(&folder, &server);
+        let has_verdict = |log: &String| log.contains("successor") || log.contains("ignoring");
+        server.wait_for(|| Some(backup.log()).filter(has_verdict).ok_or_else(|| backup.log()))
+    };
+    let log = restore(60);
+    assert!(log.contains("while the saved cluster was still running"), "{log}");
+    // This difference can result from the machines' clocks.
+    fs::remove_file(folder.with_extension("backup-log")).unwrap();
+    let log = restore(1);
+    assert!(log.contains("continuing with cluster"), "{log}");
 }

@@ -21,6 +21,7 @@ use kvraft_backup::{
 use kvraft_base::Revision;
 use kvraft_client::{Builder, Client, ClusterIdentity, proto::etcdserverpb::RangeRequest};
 use kvraft_keyspace::Pages;
+use kvraft_replica::startup::time_of_revision;
 use kvraft_server::{IdSalt, RealDisk, derived_id};
 use tokio::task::spawn_blocking;
 
@@ -130,9 +131,13 @@ impl Finder {
             {
                 continue;
             }
-            let kinship = kinship(saved, *cluster);
-            let revision = *revision;
-            let candidate = Candidate { cluster: *cluster, revision, kinship, has_old_member };
+            let candidate = Candidate {
+                cluster: *cluster,
+                revision: *revision,
+                existed_at_ms: time_of_revision(*revision),
+                kinship: kinship(saved, *cluster),
+                has_old_member,
+            };
             let Err(rejection) = self.judge(candidate, &server.client).await? else {
                 return Ok(Some(self.source(*cluster, Some(saved))));
             };
@@ -190,7 +195,10 @@ fn only_cluster(servers: &[Server]) -> Result<u64> {
     }
     let describe = |server: &Server| format!("{} to {:x}", server.endpoint, server.cluster);
     let found: Vec<_> = serving().map(describe).collect();
-    bail!("the endpoints belong to different clusters ({}): list only one's", found.join(", "))
+    bail!(
+        "the endpoints belong to different clusters ({}): list those of one cluster",
+        found.join(", ")
+    )
 }
 
 fn kinship(saved: u64, other: u64) -> Kinship {

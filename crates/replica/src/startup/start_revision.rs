@@ -35,6 +35,14 @@ pub fn start_revision_at(wall_ms: u64) -> Option<Revision> {
     (revision <= START_REVISION_MAX).then_some(revision)
 }
 
+/// The inverse of [`start_revision_at`], or `None` if no clock yields such a revision. A cluster
+/// that took its start revision from the clock, and has reached `revision`, existed at that time.
+#[must_use]
+pub fn time_of_revision(revision: Revision) -> Option<u64> {
+    let increase = u64::try_from(revision.0).ok()?.checked_sub(EPOCH_REVISION)?;
+    Some(EPOCH_MS + increase / REVISIONS_PER_MS)
+}
+
 /// The start revision for data that ends at `last`, even if the clock is wrong.
 ///
 /// A clock is wrong if it gives no revision above `last`. The revision then rises by a large
@@ -54,6 +62,8 @@ mod tests {
     #[test]
     fn revision_follows_the_clock_unless_that_is_implausible() {
         assert_eq!(start_revision_at(1_798_761_600_000), Some(Revision(8_884_000_000_000)));
+        assert_eq!(time_of_revision(Revision(8_884_000_000_249)), Some(1_798_761_600_000));
+        assert_eq!(time_of_revision(Revision(1_000_000_007)), None);
         for wrong_ms in [0, EPOCH_MS - 1, 20 * EPOCH_MS, u64::MAX] {
             assert_eq!(start_revision_at(wrong_ms), None, "{wrong_ms}");
         }

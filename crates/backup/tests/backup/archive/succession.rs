@@ -136,7 +136,13 @@ impl Year {
     fn judge(&mut self, cluster: &Cluster, kinship: Kinship) -> Result<(), Rejection> {
         let archive = Archive::open(&self.folder).unwrap();
         let revision = cluster.kv.revision();
-        let candidate = Candidate { cluster: cluster.id, revision, kinship, has_old_member: false };
+        let candidate = Candidate {
+            cluster: cluster.id,
+            revision,
+            existed_at_ms: Some(cluster.history[0].0),
+            kinship,
+            has_old_member: false,
+        };
         let verdict = candidate.check(&archive).unwrap().and_then(|last| {
             let mut keys = InheritedKeys::new(last);
             state(cluster).keys.iter().for_each(|pair| keys.add(pair));
