@@ -30,7 +30,7 @@ section "an application and the backup"
 follow guides/production.md 'init client'
 kvraft put web/color blue --cert prod/clients/web/web.crt --key prod/clients/web/web.key
 follow guides/production.md 'enable --now kvraft-backup'
-retry sudo -u kvraft kvraft backup --verify /var/lib/kvraft-backup/prod
+retry sudo -u kvraft-backup kvraft backup --verify /var/lib/kvraft-backup/prod
 
 section "a renewal and a restart"
 kvraft init renew prod

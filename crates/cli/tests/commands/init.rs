@@ -15,6 +15,7 @@ use kvraft_launcher::{Guard, Log};
 use crate::{
     evidence::wait_for,
     nodes::{KVRAFT, assert_fails, assert_succeeds, block_on, combined, folder, spawn, success},
+    shell::repository_path,
 };
 
 /// The cluster's folder `prod`, and a root directory for each machine.
@@ -195,14 +196,14 @@ fn files_are_private_and_never_lost() {
     success(&site.install("a", ""));
     site.shell("grep leader-priority a/etc/kvraft/server.toml");
     site.shell("echo 'log-level = \"warn\"' >>a/etc/kvraft/server.toml");
-    let before = [site.private_files("prod"), site.private_files("a/etc")];
+    let before = [site.private_files("prod"), site.private_files("a/etc/kvraft/*")];
     success(&site.run("init renew prod"));
     for _ in 0..2 {
         assert_succeeds(&site.install("a", ""), &["Kept your edited server.toml"]);
     }
     site.shell("grep log-level a/etc/kvraft/server.toml; grep leader-priority prod/b/server.toml");
     site.shell("cmp prod/a/peer.crt a/etc/kvraft/peer.crt");
-    let after = [site.private_files("prod"), site.private_files("a/etc")];
+    let after = [site.private_files("prod"), site.private_files("a/etc/kvraft/*")];
     for (before, after) in before.iter().zip(&after) {
         assert_ne!(before, after);
         assert!(before.values().all(|old| after.values().any(|kept| kept == old)));
@@ -214,7 +215,7 @@ fn files_are_private_and_never_lost() {
     );
     assert_fails(&site.install("a", ""), &["peer.key"]);
     assert_fails(&site.install("admin", ""), &["root.key"]);
-    assert_eq!(site.private_files("a/etc"), after[1]);
+    assert_eq!(site.private_files("a/etc/kvraft/*"), after[1]);
     success(&site.run("init renew prod"));
     success(&site.install("a", ""));
     success(&site.install("admin", ""));
@@ -316,7 +317,33 @@ fn unreadable_data_is_not_reported_as_foreign() {
 }
 
 #[test]
-fn server_beside_the_backup_is_reported_in_either_order() {
+fn server_and_backup_run_as_different_users_of_the_package() {
+    let site = Site::new(&["a"]);
+    let users = fs::read_to_string(repository_path("packaging/debian/kvraft.sysusers")).unwrap();
+    let user_of = |unit: PathBuf| {
+        let unit = fs::read_to_string(unit).unwrap();
+        let user = unit.lines().find_map(|line| line.strip_prefix("User=")).unwrap();
+        assert!(users.contains(&format!("u {user} ")), "{user}");
+        user.to_owned()
+    };
+    let server = user_of(repository_path("packaging/kvraft.service"));
+    let backup = user_of(site.root.join("prod/admin/kvraft-backup.service"));
+    assert_ne!(server, backup);
+
+    // This `id` knows no user, so that the error names the default owner.
+    site.shell("mkdir bin; ln -s /bin/false bin/id");
+    for (folder, user) in [("a", server), ("admin", backup)] {
+        let mut install = site.command(&format!("init install prod/{folder} --root machine"));
+        let output = install.env("PATH", site.root.join("bin")).output().unwrap();
+        assert_fails(&output, &[&format!("the user {user:?} does not exist")]);
+    }
+    success(&site.install_on("machine", "prod/a"));
+    let shared = site.root.join("machine/etc/kvraft").metadata().unwrap();
+    assert_eq!(shared.permissions().mode() & 0o777, 0o755);
+}
+
+#[test]
+fn one_owner_for_the_server_and_the_backup_is_reported_in_either_order() {
     let site = Site::new(&["a"]);
     for (machine, first, second) in [("one", "a", "admin"), ("two", "admin", "a")] {
         success(&site.install_on(machine, &format!("prod/{first}")));

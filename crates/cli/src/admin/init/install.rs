@@ -8,7 +8,7 @@
 
 use std::{
     fs::{self, Permissions},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -32,13 +32,18 @@ const SERVER_FILES: [&str; 6] =
     ["ca.crt", "peer-ca.crt", "server.key", "server.crt", "peer.key", "peer.crt"];
 const ADMIN_FILES: [&str; 4] = [ENDPOINTS_FILE, "ca.crt", "root.key", "root.crt"];
 
+/// The users of the two units. They differ, so that a server cannot read root's key.
+const SERVER_USER: &str = "kvraft";
+const BACKUP_USER: &str = "kvraft-backup";
+
 /// The folder's settings at the last installation. They show whether the installed ones are edited.
 const UNEDITED_SERVER_FILE: &str = "server.toml.dist";
 
 /// Install a server's folder, or the folder `admin`, on this machine
 ///
-/// The files go to /etc/kvraft, and only the user kvraft can read them. A running server or backup
-/// uses new certificates without a restart. Settings that were edited on this machine are kept.
+/// The files go to /etc/kvraft, and only the user of their service can read them. A running server
+/// or backup uses new certificates without a restart. Settings that were edited on this machine are
+/// kept.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   sudo kvraft init install a --new-cluster
@@ -50,9 +55,9 @@ pub(super) struct InstallArgs {
     /// Let the server found the cluster if it starts within an hour. Only for the first set-up
     #[arg(long)]
     new_cluster: bool,
-    /// The user that runs kvraft
-    #[arg(long, value_name = "USER", default_value = "kvraft")]
-    owner: String,
+    /// The user that runs the service [default: kvraft for a server, kvraft-backup for admin]
+    #[arg(long, value_name = "USER")]
+    owner: Option<String>,
     /// Install below this directory, such as a machine's image
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
@@ -96,7 +101,7 @@ pub(super) fn run(args: &InstallArgs) -> Result<()> {
 
 fn install_server(args: &InstallArgs) -> Result<()> {
     let target = args.settings_folder();
-    let owner = find_owner(&args.owner)?;
+    let owner = find_owner(args.owner.as_deref().unwrap_or(SERVER_USER))?;
     let mut files = args.read_files(&SERVER_FILES, "")?;
     let text = read(&args.folder.join(SERVER_FILE))?;
     let installed_text = read_optional(&target.join(SERVER_FILE))?;
@@ -127,6 +132,7 @@ fn install_server(args: &InstallArgs) -> Result<()> {
         args.folder.display()
     );
 
+    prepare_settings_folder(&target, owner)?;
     // The writer would keep an earlier marker in the data directory, in a folder that root owns.
     files::remove(&data_dir.join(NEW_CLUSTER_FILE))?;
     if !is_edited {
@@ -227,7 +233,7 @@ fn print_next_steps(args: &InstallArgs, data_dir: &Path) {
 fn install_admin(args: &InstallArgs) -> Result<()> {
     ensure!(!args.new_cluster, "--new-cluster applies only to a server's folder");
     let target = args.settings_folder();
-    let owner = find_owner(&args.owner)?;
+    let owner = find_owner(args.owner.as_deref().unwrap_or(BACKUP_USER))?;
     let files = args.read_files(&ADMIN_FILES, ADMIN)?;
     let unit = read(&args.folder.join(UNIT_FILE))?;
     check_root_certificate(&args.folder)?;
@@ -241,6 +247,7 @@ fn install_admin(args: &InstallArgs) -> Result<()> {
         unit_path.display()
     );
 
+    prepare_settings_folder(&target, owner)?;
     let writer = Writer::for_service(&target, owner);
     writer.write(&files)?;
     if installed_unit.is_none() {
@@ -263,12 +270,38 @@ fn install_admin(args: &InstallArgs) -> Result<()> {
     Ok(())
 }
 
-/// The server and the backup run as the same user.
+/// The server and the backup share this folder, so a new one belongs to neither of their users.
+fn prepare_settings_folder(path: &Path, owner: Owner) -> Result<()> {
+    let failed = || format!("cannot create {}", path.display());
+    if !path.exists() {
+        fs::create_dir_all(path).with_context(failed)?;
+        fs::set_permissions(path, Permissions::from_mode(0o755)).with_context(failed)?;
+        files::sync_parent(path).with_context(failed)?;
+    }
+    let folder = path.metadata().with_context(failed)?;
+    let search_bit = if folder.uid() == owner.user {
+        0o100
+    } else if folder.gid() == owner.group {
+        0o010
+    } else {
+        0o001
+    };
+    ensure!(
+        folder.mode() & search_bit != 0,
+        "the service's user cannot enter {}: give that folder the mode 0755",
+        path.display()
+    );
+    Ok(())
+}
+
+/// The keys have one owner only if `--owner` has chosen that.
 fn warn_if_server_can_read_root_key(settings_folder: &Path) {
-    let has_server = settings_folder.join("peer.key").exists();
-    if has_server && settings_folder.join(ADMIN).join("root.key").exists() {
+    if let Ok(server_key) = settings_folder.join("peer.key").metadata()
+        && let Ok(root_key) = settings_folder.join(ADMIN).join("root.key").metadata()
+        && server_key.uid() == root_key.uid()
+    {
         eprintln!(
-            "warning: this machine's server can read root's key; run the backup on another machine"
+            "warning: this machine's server can read root's key; run the backup as another user"
         );
     }
 }
