@@ -79,10 +79,15 @@ impl Successor {
 
     /// Returns the peer `addresses` at which a server of an earlier cluster still runs.
     pub async fn find_running<'a>(&self, addresses: &[&'a str]) -> Vec<&'a str> {
+        let own = self.info().peer_addresses;
+        let is_own = |url: &String| own.iter().any(|it| without_scheme(it) == without_scheme(url));
         let ask = async |address: &&'a str| {
-            let response = ask_members(address, &self.config.peer_tls).await.ok()??;
-            // An outdated address may belong to an unrelated cluster by now.
-            IdSalt::between(response.list.header?.cluster_id, self.cluster.0).map(|_| *address)
+            let list = ask_members(address, &self.config.peer_tls).await.ok()??.list;
+            // An outdated address may belong to an unrelated cluster by now. The id alone does not
+            // show that, because no token yields that of an adopted or offline restored cluster.
+            let has_token = IdSalt::between(list.header?.cluster_id, self.cluster.0).is_some();
+            let lists_own = list.members.iter().flat_map(|member| &member.peer_ur_ls).any(is_own);
+            (has_token || lists_own).then_some(*address)
         };
         join_all(addresses.iter().map(ask)).await.into_iter().flatten().collect()
     }

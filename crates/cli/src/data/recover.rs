@@ -53,9 +53,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
   - the other servers' data directories must never be started with this one again
   - the revision is raised and the history is dropped, unless you pass --keep-revisions
 
-Choose the server whose last entry has the highest Term and, among equals, the highest Index:
-`kvraft log DIR | tail -n 1` shows the last entry of each. If a log is damaged, follow 'Damaged logs
-block the election' in docs/guides/operations.md instead.
+If several servers survive, `kvraft compare DIR DIR` names the one to continue with, and lists the
+writes that only the others have.
 
 Examples:
   kvraft recover --force-new-cluster --data-dir ./data/server-1/data
@@ -345,9 +344,9 @@ fn next_steps(found: &Survey) -> String {
     let cluster = found.cluster.0;
     let member = found.member.0;
     format!(
-        "It is member {member:x} of cluster {cluster:x}.\n\nStart it with its usual settings. Only \
-         if they state a cluster id, or if you have chosen this one, use --cluster-id {cluster:#x} \
-         or change the setting `cluster`.\n{}",
+        "It is member {member:x} of cluster {cluster:x}.\n\nStart it with its usual settings.\n\
+         If those state a cluster id, or if you chose the new id yourself, start it with \
+         --cluster-id {cluster:#x} or change the setting `cluster`.\n{}",
         describe_return(&found.members)
     )
 }
@@ -363,9 +362,9 @@ pub(super) fn describe_return(members: &Members) -> String {
         text.push_str(&format!("  {:x} at {}\n", learner.id, addresses.unwrap_or_default()));
     }
     text.push_str(
-        "Move the data directory of each away, and start it with its usual settings. If they have \
-         neither `auto-rejoin` nor `join`, use `kvraft server --join ENDPOINTS` (with etcd's \
-         flags: --initial-cluster-state=existing).\n\
+        "On each, move the data directory away, and start the server with its usual settings. If \
+         those have neither `auto-rejoin` nor `join`, use `kvraft server --join ENDPOINTS` (with \
+         etcd's flags: --initial-cluster-state=existing).\n\
          If a server will not return, run `kvraft member remove ID`. If one is not listed, run \
          `kvraft member add NAME --peer HOST:PORT` before you start it.\n",
     );

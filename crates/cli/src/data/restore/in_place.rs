@@ -27,6 +27,9 @@ use crate::data::{
     recover::{confirm, describe_return},
 };
 
+/// The restored data is written beside the old directory, under its name with this extension.
+const STAGING_EXTENSION: &str = "restore-staging";
+
 pub(super) fn run(args: &RestoreArgs, config: &Path, is_confirmed: bool) -> Result<()> {
     let file = ConfigFile::read(config)?;
     let data_dir = file.data_dir.clone();
@@ -133,8 +136,9 @@ impl OldData {
              command again",
             named()
         );
-        let staging = tempfile::Builder::new().prefix("restoring-").tempdir_in(parent);
-        let staging = staging.with_context(|| format!("cannot write to {}", parent.display()))?;
+        let staging = path.with_added_extension(STAGING_EXTENSION);
+        let staging = create_staging(&staging)
+            .with_context(|| format!("cannot create {}", staging.display()))?;
         // The restored files get the owner of their directory.
         chown(staging.path(), Some(metadata.uid()), None).with_context(named)?;
         // A user who is not in the old group keeps their own.
@@ -155,6 +159,16 @@ impl OldData {
         println!("The old data is now in {}.", self.destination.display());
         Ok(())
     }
+}
+
+/// Creates an empty directory at `path`. The caller's lock excludes a concurrent restore, so any
+/// existing one is left from a killed restore, and would waste the space of a whole copy.
+fn create_staging(path: &Path) -> std::io::Result<TempDir> {
+    if path.symlink_metadata().is_ok() {
+        fs::remove_dir_all(path)?;
+    }
+    let name = path.file_name().expect("the path has an extension");
+    tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(path.with_file_name(""))
 }
 
 /// Whether a directory has other contents than an unfinished restore.

@@ -12,7 +12,7 @@ fn failed_join_names_the_credential_at_fault() {
         .unwrap()
         .issue("root")
         .unwrap();
-    site.wait(0, "user add web:secret", |_| true);
+    site.add_user("web:secret");
     let folder = site.path("");
     let mut start = |flags: &str, expected: &str| {
         let flags = flags.replace('@', &folder);

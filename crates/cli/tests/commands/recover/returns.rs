@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Output};
 use kvraft_harness::Authority;
 
 use crate::{
-    nodes::{Node, assert_fails, assert_succeeds, nodes, run, success, text},
+    nodes::{Node, assert_fails, assert_succeeds, combined, nodes, run, success, text},
     shell::{code_blocks, run_script, substitute},
 };
 
@@ -35,7 +35,7 @@ impl Site {
             site.configure(at, false);
             site.nodes[at].start(&[]);
         }
-        site.wait(0, "user add root --no-password", |_| true);
+        site.add_user("root --no-password");
         site.wait(0, "auth enable", |_| true);
         (0..4).for_each(|at| site.configure(at, has_join || at == 3));
         site
@@ -76,9 +76,21 @@ impl Site {
 
     /// Repeats a command as root until it succeeds and `until` accepts its output.
     pub(super) fn wait(&self, at: usize, command: &str, until: impl Fn(&str) -> bool) -> String {
+        self.as_root(command, |words| self.nodes[at].wait(words, until))
+    }
+
+    /// An attempt that has timed out may still have added the user.
+    pub(super) fn add_user(&self, arguments: &str) {
+        let node = &self.nodes[0];
+        let add = |words: &[&str]| combined(&node.execute(words));
+        let command = format!("user add {arguments}");
+        node.wait_for_text("already exists", || self.as_root(&command, add));
+    }
+
+    fn as_root(&self, command: &str, run: impl FnOnce(&[&str]) -> String) -> String {
         let [ca, cert, key] = ["ca.crt", "root.crt", "root.key"].map(|name| self.path(name));
         let words = command.split(' ').chain(["--cacert", &ca, "--cert", &cert, "--key", &key]);
-        self.nodes[at].wait(&Vec::from_iter(words), until)
+        run(&Vec::from_iter(words))
     }
 
     /// Waits until exactly these servers are members, all vote, and all have `value`.
@@ -167,7 +179,11 @@ fn recover_and_restore_with_outdated_lists(name: &str, has_join: bool) {
     assert_fails(&site.restore(0, "ca.crt", &["--yes"]), &["ca.crt"]);
     let kept = format!("{}.before-restore-1", text(&site.nodes[0].data));
     assert!(!Path::new(&kept).exists());
+    // A killed restore has left its copy.
+    let staging = site.nodes[0].data.with_added_extension("restore-staging");
+    fs::create_dir_all(staging.join("journal")).unwrap();
     assert_succeeds(&site.restore(0, "saved.db", &["--yes"]), &[&kept, &site.nodes[3].peer]);
+    assert!(!staging.exists());
     assert!(success(&run(&["log", &kept])).contains("lost"));
     // A server that still has its old data stays outside.
     site.nodes[1].start(&[]);
@@ -217,4 +233,38 @@ fn cluster_is_restored_after_the_loss_of_all_disks_and_ignores_leftover_settings
     site.follow("docs/guides/backups.md", "restore prod", &[paths[0], paths[1], point]);
     (0..3).for_each(|at| site.nodes[at].start(&[]));
     site.check(&[0, 1, 2], "saved");
+}
+
+/// No token yields this cluster's id, as after an adoption, or a recovery by an earlier release.
+#[test]
+fn restore_is_refused_while_a_cluster_with_a_stated_id_runs() {
+    let mut nodes = nodes("returns-stated", 2);
+    let entry = |it: &Node| format!("{{ name = '{}', peer = '{}' }}", it.name, it.peer);
+    let members = nodes.iter().map(entry).collect::<Vec<_>>().join(", ");
+    let configure = |node: &Node, more: &str| {
+        let path = node.data.with_extension("toml");
+        let settings = format!(
+            "name = '{}'\ndata-dir = '{}'\nlisten-client = '{}'\nlisten-peer = '{}'\n\
+             cluster-token = 'prod'\nmembers = [{members}]\n{more}",
+            node.name,
+            text(&node.data),
+            node.client,
+            node.peer,
+        );
+        fs::write(&path, settings).unwrap();
+        format!("--config={}", text(&path))
+    };
+    for node in &mut nodes {
+        node.flags = vec![configure(node, "cluster = 0x1234")];
+        node.start(&[]);
+    }
+    let backup = nodes[0].data.with_extension("db");
+    nodes[0].wait(&["backup", text(&backup)], |_| true);
+    nodes[0].wipe().unwrap();
+    let restore = |config: &str| run(&["restore", text(&backup), config, "--yes"]);
+    assert_fails(&restore(&nodes[0].flags[0]), &["remove it on all servers"]);
+    let config = configure(&nodes[0], "");
+    assert_fails(&restore(&config), &["still runs at", &nodes[1].peer]);
+    nodes[1].kill();
+    assert_succeeds(&restore(&config), &[&nodes[1].peer]);
 }
