@@ -4,7 +4,7 @@
 //! former, while etcd's flags give only the latter. A request to a peer address needs no login, and
 //! does not depend on a guessed client port, which another cluster might use.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::join_all;
@@ -140,20 +140,22 @@ impl Cluster {
         let asked = self.peers.iter().map(|peer| ask_directories(peer, &self.peer_tls));
         let cluster =
             ClusterIdentity::new(id(list).unwrap_or(0), join_all(asked).await.concat(), false);
-        let mut problem = Failure::Transient(anyhow!("no member advertises a client address"));
+        // An unreachable member must not hide the errors of the others.
+        let mut problems = BTreeSet::new();
         for endpoint in advertised.chain(&self.endpoints) {
             let builder = Client::builder().endpoints([endpoint]);
             let client = self.connect(builder.expect_cluster(&cluster, [endpoint]))?;
-            problem = match client.member_list().await {
+            problems.insert(match client.member_list().await.map_err(classify) {
                 Ok(found) if id(&found) == id(list) => return Ok(client),
-                Ok(_) => Failure::Transient(anyhow!("{endpoint} serves another cluster")),
-                Err(error) => classify(error),
-            };
-            if matches!(problem, Failure::Permanent(_)) {
-                break;
-            }
+                Ok(_) => format!("{endpoint} serves another cluster"),
+                Err(Failure::Transient(error)) => format!("{error:#}"),
+                Err(permanent) => return Err(permanent),
+            });
         }
-        Err(problem)
+        if problems.is_empty() {
+            return Err(Failure::Transient(anyhow!("no member advertises a client address")));
+        }
+        Err(Failure::Transient(anyhow!(Vec::from_iter(problems).join("; "))))
     }
 
     fn connect(&self, builder: Builder) -> Result<Client, Failure> {

@@ -51,6 +51,21 @@ pub(crate) struct AttemptError {
     pub(crate) cause: String,
 }
 
+impl AttemptError {
+    /// Adds the previous attempt's cause to a timeout. The deadline often interrupts the last
+    /// attempt, and would hide why the server's earlier attempts failed.
+    fn after(mut self, previous: Option<Self>) -> Self {
+        if let Some(previous) = previous
+            && previous.endpoint == self.endpoint
+            && previous.code != tonic::Code::DeadlineExceeded
+            && self.code == tonic::Code::DeadlineExceeded
+        {
+            self.cause = format!("{}; the previous attempt failed: {}", self.cause, previous.cause);
+        }
+        self
+    }
+}
+
 /// An unfinished operation, with its sequence number if it needs one. Dropping it abandons the
 /// operation in the session, even if a request is in flight.
 pub(crate) struct PendingOperation {
@@ -286,6 +301,7 @@ impl PendingOperation {
         let inner = Arc::clone(&self.inner);
         let tracer = inner.tracer.as_ref().zip(self.context.as_ref());
         let mut auth = AuthToken::new(&inner, self.is_anonymous);
+        let mut previous = None;
         loop {
             let operation =
                 self.operation.as_mut().expect("`operation` is set until the call ends");
@@ -311,9 +327,13 @@ impl PendingOperation {
             let next =
                 inner.session().fail(inner.now(), operation, failed.endpoint, failed.failure);
             match next {
-                Next::Retry { at } => tokio::time::sleep_until(inner.real_time(at).into()).await,
+                Next::Retry { at } => {
+                    previous = Some(failed);
+                    tokio::time::sleep_until(inner.real_time(at).into()).await;
+                }
                 Next::End(ending) => {
                     self.operation = None;
+                    let failed = failed.after(previous);
                     return inner.conclude(self.is_write, self.correct_ending(ending), failed);
                 }
             }
