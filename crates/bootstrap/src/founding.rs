@@ -51,8 +51,8 @@ pub(crate) fn warn_if_expired(data_dir: &Path) {
             path = %path.display(),
             "the permission to found a cluster has expired, so this server waits for an existing \
              one. If the server has run before, mount its data volume. If the cluster has never \
-             run, copy the server's folder again, install it with --new-cluster, and restart the \
-             server"
+             run, copy the server's folder again, run 'kvraft init install FOLDER --new-cluster', \
+             and restart the server"
         );
     }
 }

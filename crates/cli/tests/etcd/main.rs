@@ -18,8 +18,6 @@ mod network;
 mod rejoin;
 mod restore;
 mod root_password;
-#[path = "../support/shell.rs"]
-mod shell;
 mod site;
 mod start_scripts;
 mod starts;

@@ -87,7 +87,7 @@ fn full() -> Run {
             outcome,
             answer: text("done"),
             point: to.map(|at| Point { at, index: 4 }),
-            order: to.map(super::Order::of_read),
+            order: to.map(Order::of_read),
         });
     }
     run.violations.push(Violation {

@@ -41,6 +41,8 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
 use kvraft_chaos::ServerProgram;
+#[cfg(test)]
+use kvraft_features_edge as _;
 use kvraft_harness::{isolated, output};
 use serde_json::to_string_pretty;
 

@@ -20,6 +20,8 @@ use std::{
 
 use clap::Parser;
 use cpu_time::ProcessTime;
+#[cfg(test)]
+use kvraft_features_core as _;
 use kvraft_sim::{
     Choices, Counter, Report, Rule, Scenario, Shrink as _, page, record_past_violation,
     record_scenario,

@@ -8,7 +8,6 @@ use super::{
 use crate::{
     launch::{Launch, kvraft},
     restore::{lose_volume, site_with_backup},
-    shell::{code_blocks, run_script, substitute},
     site::Site,
 };
 

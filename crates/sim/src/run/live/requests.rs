@@ -61,7 +61,7 @@ impl Live {
         // Some faults and workloads draw their decisions from the set of clients or keys.
         if !replayed.continues(self) {
             return Err("another client would change the past of this run: send the request in \
-                        a run of \"kvraft sim --ui\" without further options"
+                        a run of 'kvraft sim --ui' without further options"
                 .to_owned());
         }
         *self = replayed;
