@@ -10,7 +10,7 @@ use crate::tools::find_or_install;
 
 pub(super) const WASM_TARGET: &str = "wasm32-unknown-unknown";
 
-const MDBOOK_VERSION: &str = "0.5.2";
+const MDBOOK_VERSION: &str = "0.5.4";
 
 pub(super) fn wasm_compiler() -> Result<PathBuf> {
     let rustc = std::env::var_os("KVRAFT_WASM_RUSTC").unwrap_or_else(|| "rustc".into());
