@@ -44,7 +44,6 @@ use kvraft_raft::LeaseReads;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::options::AuditTarget;
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
@@ -69,6 +68,7 @@ pub(crate) use self::{
     log_filter::parse_filter,
     origin::{ANY_ORIGIN, normalize_origin},
 };
+pub(crate) use self::{auth_token::SignMethod, options::AuditTarget};
 
 /// The id, name and addresses of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]

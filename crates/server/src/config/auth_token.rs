@@ -2,7 +2,6 @@
 
 use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
 
-use jsonwebtoken::Algorithm;
 use kvraft_base::units::format_exact_millis;
 
 use super::{SettingKind, units, value::Value};
@@ -28,6 +27,52 @@ pub struct JwtSettings {
     pub private_key: Option<PathBuf>,
     /// The lifetime of a token.
     pub time_to_live: Duration,
+}
+
+/// A supported signature algorithm for JSON Web Tokens (RFC 7518 §3.1, RFC 8037).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SignMethod {
+    Hs256,
+    Hs384,
+    Hs512,
+    Rs256,
+    Rs384,
+    Rs512,
+    Ps256,
+    Ps384,
+    Ps512,
+    Es256,
+    Es384,
+    EdDsa,
+}
+
+impl FromStr for SignMethod {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        Ok(match name {
+            "HS256" => Self::Hs256,
+            "HS384" => Self::Hs384,
+            "HS512" => Self::Hs512,
+            "RS256" => Self::Rs256,
+            "RS384" => Self::Rs384,
+            "RS512" => Self::Rs512,
+            "PS256" => Self::Ps256,
+            "PS384" => Self::Ps384,
+            "PS512" => Self::Ps512,
+            "ES256" => Self::Es256,
+            "ES384" => Self::Es384,
+            "EdDSA" => Self::EdDsa,
+            _ => return Err(format!("{name:?} is not a supported sign-method")),
+        })
+    }
+}
+
+impl SignMethod {
+    /// Whether the method uses a shared secret instead of a key pair.
+    pub(crate) fn is_hmac(self) -> bool {
+        matches!(self, Self::Hs256 | Self::Hs384 | Self::Hs512)
+    }
 }
 
 /// An invalid auth token setting.
@@ -71,12 +116,8 @@ impl FromStr for AuthToken {
                 _ => return Err(unknown_option()),
             }
         }
-        if jwt.sign_method.parse::<Algorithm>().is_err() {
-            let text = format!("{:?} is not a supported sign-method", jwt.sign_method);
-            return Err(AuthTokenError(text));
-        }
-        let is_hmac = jwt.sign_method.starts_with("HS");
-        match (is_hmac, &jwt.public_key, &jwt.private_key) {
+        let method: SignMethod = jwt.sign_method.parse().map_err(AuthTokenError)?;
+        match (method.is_hmac(), &jwt.public_key, &jwt.private_key) {
             (true, _, None) => {
                 Err(AuthTokenError("an HS sign-method needs priv-key, the secret".to_owned()))
             }

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use jsonwebtoken::{Algorithm, DecodingKey};
 use kvraft_kv::{AuthStatus, Login, Password, Requester};
 use ring::hmac;
 
-use super::{Jwt, SimpleTokens};
+use super::{Jwt, SimpleTokens, keys::VerifyingKey};
 
 const KEY: &[u8] = b"key";
 const TIME_TO_LIVE: Duration = Duration::from_secs(300);
@@ -65,7 +64,8 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
 
 /// Verifies `text` as a JWT. If it is accepted, asserts that `Jwt::user` returns the same user.
 fn read_jwt(text: &[u8]) -> Option<Requester> {
-    let jwt = Jwt::from_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
+    let key = VerifyingKey::Secret(hmac::Key::new(hmac::HMAC_SHA256, KEY));
+    let jwt = Jwt::from_keys("HS256", None, key, TIME_TO_LIVE);
     let user = Jwt::user(text);
     jwt.read(text).inspect(|found| assert_eq!(user.as_ref(), Some(&found.user)))
 }

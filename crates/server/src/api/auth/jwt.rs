@@ -2,81 +2,97 @@
 //!
 //! A token carries the auth revision at which it was issued. As in etcd, any change to users or
 //! roles invalidates it, and the client logs in again.
+//!
+//! The settings alone select the key and the algorithm. A token's JSON is parsed only after its
+//! signature has been verified.
+//!
+//! The crate `jsonwebtoken` is not used, because it takes its cryptography from a process-wide
+//! provider. A program that embeds the server must remain free to choose that provider.
 
 use std::{path::Path, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use kvraft_kv::Requester;
-use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{DeserializeOwned, Error as _},
+};
+use serde_json::{Map, Value, json};
 
-use super::keys;
-use crate::config::JwtSettings;
+use super::keys::{self, SigningKey, VerifyingKey};
+use crate::{
+    config::{JwtSettings, SignMethod},
+    os::wall_time,
+};
 
 /// Verifies tokens, and issues them if it has a signing key.
 pub(crate) struct Jwt {
-    signing_key: Option<(Header, EncodingKey)>,
-    verifying_key: DecodingKey,
-    validation: Validation,
+    /// The value of `alg` in every token's header.
+    sign_method: String,
+    signing_key: Option<SigningKey>,
+    verifying_key: VerifyingKey,
     time_to_live_s: u64,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Claims {
     username: String,
-    #[serde(deserialize_with = "number")]
+    #[serde(deserialize_with = "revision")]
     revision: u64,
     /// An externally issued token may have no expiry.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "time")]
     exp: Option<u64>,
     /// The time before which the token is not valid.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "number")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "time")]
     nbf: Option<u64>,
 }
 
-/// Parses a numeric claim, which may be fractional (RFC 7519 §2). Non-numeric values must be
-/// rejected here, because the JWT library ignores times that it cannot parse.
-fn number<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
+/// Parses a numeric claim, which may be fractional (RFC 7519 §2).
+fn number<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let number = serde_json::Number::deserialize(from)?;
-    let whole = number.as_f64().and_then(|number| Duration::try_from_secs_f64(number).ok());
-    let whole = number.as_u64().or_else(|| whole.map(|whole| whole.as_secs()));
-    whole.map(T::from).ok_or_else(|| D::Error::custom("expected a non-negative number"))
+    let fractional = number.as_f64().and_then(|number| Duration::try_from_secs_f64(number).ok());
+    let number = number.as_u64().map(Duration::from_secs).or(fractional);
+    number.ok_or_else(|| D::Error::custom("expected a non-negative number"))
+}
+
+fn revision<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    Ok(number(from)?.as_secs())
+}
+
+/// Rounds a time to the nearest second.
+fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Ok(Some(number(from)?.saturating_add(Duration::from_millis(500)).as_secs()))
 }
 
 impl Jwt {
     /// Loads the configured key files. An error message includes the file's path.
     pub(crate) fn new(settings: &JwtSettings) -> Result<Self, String> {
-        let algorithm = settings.sign_method.parse::<Algorithm>();
-        let algorithm = algorithm.map_err(|error| error.to_string())?;
+        let name = &settings.sign_method;
+        let method: SignMethod = name.parse()?;
         let private = settings.private_key.as_deref();
-        let private = private.map(|path| read_key_file(path, |pem| keys::private(algorithm, pem)));
+        let private = private.map(|path| read_key_file(path, |pem| keys::private(method, pem)));
         let (signing_key, derived_key) = private.transpose()?.unzip();
         // Ignore a configured public key if the algorithm uses a shared secret.
         let verifying_key = match settings.public_key.as_deref() {
-            Some(path) if !keys::is_secret(algorithm) => {
-                read_key_file(path, |pem| keys::public(algorithm, pem))?
+            Some(path) if !method.is_hmac() => {
+                read_key_file(path, |pem| keys::public(method, pem))?
             }
             _ => derived_key.ok_or("neither `priv-key` nor a usable `pub-key` is set")?,
         };
-        let jwt = Self::from_keys(algorithm, signing_key, verifying_key, settings.time_to_live);
+        let jwt = Self::from_keys(name, signing_key, verifying_key, settings.time_to_live);
         jwt.check_pair(settings)?;
         Ok(jwt)
     }
 
     pub(super) fn from_keys(
-        algorithm: Algorithm,
-        signing_key: Option<EncodingKey>,
-        verifying_key: DecodingKey,
+        sign_method: &str,
+        signing_key: Option<SigningKey>,
+        verifying_key: VerifyingKey,
         time_to_live: Duration,
     ) -> Self {
-        let mut validation = Validation::new(algorithm);
-        validation.leeway = 0;
-        validation.validate_nbf = true;
-        validation.validate_aud = false;
-        validation.required_spec_claims.clear();
-        let signing_key = signing_key.map(|key| (Header::new(algorithm), key));
-        Self { signing_key, verifying_key, validation, time_to_live_s: time_to_live.as_secs() }
+        let sign_method = sign_method.to_owned();
+        Self { sign_method, signing_key, verifying_key, time_to_live_s: time_to_live.as_secs() }
     }
 
     /// Checks that the keys match. Otherwise every login would succeed and every later request
@@ -104,25 +120,59 @@ impl Jwt {
     }
 
     fn sign(&self, claims: &Claims) -> Option<String> {
-        let (header, key) = self.signing_key.as_ref()?;
-        let token = encode(header, claims, key);
-        token.inspect_err(|error| tracing::warn!("cannot sign a token: {error}")).ok()
+        let header = json!({ "typ": "JWT", "alg": self.sign_method });
+        self.sign_parts(&header, &json!(claims))
+    }
+
+    fn sign_parts(&self, header: &Value, claims: &Value) -> Option<String> {
+        let key = self.signing_key.as_ref()?;
+        let parts = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
+        let message = parts.join(".");
+        let signature = key.sign(message.as_bytes());
+        let signature = signature.inspect_err(|_| tracing::warn!("cannot sign a token")).ok()?;
+        Some(format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
     /// Verifies a token's signature and times, and returns the identity in its claims.
     pub(crate) fn read(&self, token: &[u8]) -> Option<Requester> {
-        let token = std::str::from_utf8(token).ok()?;
-        let claims = decode::<Claims>(token, &self.verifying_key, &self.validation).ok()?.claims;
+        self.read_at(token, wall_time().as_secs())
+    }
+
+    fn read_at(&self, token: &[u8], now_s: u64) -> Option<Requester> {
+        let (message, signature) = std::str::from_utf8(token).ok()?.rsplit_once('.')?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        self.verifying_key.verify(message.as_bytes(), &signature).ok()?;
+        let (header, claims) = message.split_once('.')?;
+        let header: Map<String, Value> = decode_part(header.as_bytes())?;
+        // `crit` lists extensions that the verifier must support (RFC 7515 §4.1.11).
+        if *header.get("alg")? != self.sign_method || header.contains_key("crit") {
+            return None;
+        }
+        let claims: Claims = decode_part(claims.as_bytes())?;
+        let is_expired = claims.exp.is_some_and(|exp| exp < now_s);
+        let is_early = claims.nbf.is_some_and(|nbf| nbf > now_s);
+        if is_expired || is_early {
+            return None;
+        }
         Some(Requester { user: Bytes::from(claims.username), auth_revision: claims.revision })
     }
 
     /// Returns the user name without verifying the token. Use it only for a token that has already
     /// been verified.
     pub(crate) fn user(token: &[u8]) -> Option<Bytes> {
-        let claims = URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
-        let claims: Claims = serde_json::from_slice(&claims).ok()?;
+        let claims: Claims = decode_part(token.split(|byte| *byte == b'.').nth(1)?)?;
         Some(Bytes::from(claims.username))
     }
+}
+
+/// Decodes a token's header or claims.
+fn decode_part<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
+    let text = URL_SAFE_NO_PAD.decode(part).ok()?;
+    // Serde would also fill a struct from an array.
+    if !text.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    serde_json::from_slice(&text).ok()
 }
 
 fn read_key_file<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
@@ -131,81 +181,4 @@ fn read_key_file<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Re
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use kvraft_fuzzing::read_mutated;
-    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
-    use serde_json::json;
-
-    use super::*;
-
-    fn other_key() -> String {
-        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem()
-    }
-
-    /// Every key type signs and verifies its own tokens, and rejects all others.
-    #[test]
-    fn tokens_are_signed_and_checked() {
-        let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| {
-            let path = directory.path().join(name);
-            std::fs::write(&path, text).unwrap();
-            Some(path)
-        };
-        let settings = |sign_method: &str, public_key, private_key| JwtSettings {
-            sign_method: sign_method.to_owned(),
-            public_key,
-            private_key,
-            time_to_live: Duration::from_secs(60),
-        };
-        let mut all = vec![settings("HS256", None, write("secret", "secret"))];
-        for (name, kind) in [("ES256", &PKCS_ECDSA_P256_SHA256), ("EdDSA", &PKCS_ED25519)] {
-            let key = KeyPair::generate_for(kind).unwrap();
-            let public = write(&format!("{name}.pub"), &key.public_key_pem());
-            all.push(settings(name, public, write(name, &key.serialize_pem())));
-        }
-        let now_ms = crate::os::wall_time().as_secs() * 1000;
-        let tokens: Vec<_> = all.iter().map(|settings| Jwt::new(settings).unwrap()).collect();
-        for (index, jwt) in tokens.iter().enumerate() {
-            let token = jwt.issue("alice", 7, now_ms).unwrap();
-            assert_eq!(Jwt::user(token.as_bytes()), Some("alice".into()));
-            for (other_index, other) in tokens.iter().enumerate() {
-                let alice = Requester { user: "alice".into(), auth_revision: 7 };
-                let expected = (index == other_index).then_some(alice);
-                assert_eq!(other.read(token.as_bytes()), expected);
-            }
-            assert_eq!(jwt.read(&token.as_bytes()[1..]), None);
-            read_mutated(&[&token], 100, |bytes| {
-                let found = jwt.read(bytes);
-                assert!(found.is_none() || bytes == token.as_bytes(), "{found:?}");
-            });
-            let old = jwt.issue("alice", 7, now_ms - 61_000).unwrap();
-            assert_eq!(jwt.read(old.as_bytes()), None);
-            // Activity tracking may need the user name after the token has expired.
-            assert_eq!(Jwt::user(old.as_bytes()), Some("alice".into()));
-        }
-        let verifying_key = Jwt::new(&JwtSettings { private_key: None, ..all[1].clone() }).unwrap();
-        assert_eq!(verifying_key.issue("alice", 7, now_ms), None);
-        let (header, key) = tokens[1].signing_key.as_ref().unwrap();
-        let now = now_ms / 1000;
-        for (times, is_accepted) in [
-            (json!({}), true),
-            (json!({ "exp": 60.25 + now as f64, "nbf": now - 1, "revision": 7.0 }), true),
-            (json!({ "nbf": now + 60 }), false),
-            (json!({ "exp": -1 }), false),
-            (json!({ "exp": "soon" }), false),
-        ] {
-            let mut claims = json!({ "username": "alice", "revision": 7 });
-            claims.as_object_mut().unwrap().extend(times.as_object().unwrap().clone());
-            let token = encode(header, &claims, key).unwrap();
-            let found = verifying_key.read(token.as_bytes()).map(|alice| alice.auth_revision);
-            assert_eq!(found, is_accepted.then_some(7), "{claims}");
-        }
-        let mixed = JwtSettings { public_key: write("other", &other_key()), ..all[1].clone() };
-        let error = Jwt::new(&mixed).err().unwrap();
-        assert!(error.contains("/other is not the public key of") && error.contains("/ES256"));
-        let wrong = JwtSettings { public_key: write("x", "x"), ..all[1].clone() };
-        assert!(Jwt::new(&wrong).err().unwrap().contains("/x: "));
-    }
-}
+mod tests;
