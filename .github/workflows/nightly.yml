@@ -110,6 +110,7 @@ jobs:
           name: logs-${{ matrix.name }}
           overwrite: true
           path: |
+            target/bad-year/*/*.log
             target/conditions/**/*.log
             target/conformance/*.log
             target/damage/**/*.log

@@ -76,7 +76,7 @@ impl Load {
                 })
                 .collect();
             let worked = work(cluster, load);
-            load.stop.store(true, Ordering::Relaxed);
+            load.stop();
             let ended = threads.into_iter().map(|thread| thread.join().expect("writers return"));
             let ended: Result<()> = ended.collect();
             worked.and(ended)
@@ -105,12 +105,17 @@ impl Load {
         Ok(())
     }
 
+    /// Makes the writers return after their current attempt.
+    pub(crate) fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
     fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// Writes keys sequentially, retrying each until it is acknowledged.
-    fn write(
+    pub(crate) fn write(
         &self,
         writer: usize,
         size_bytes: usize,

@@ -1,5 +1,6 @@
 //! `cargo xtask`: maintainer commands. A step that cannot run fails instead of being skipped.
 
+mod bad_year;
 mod bench;
 mod break_raft;
 mod browser_tests;
@@ -96,6 +97,14 @@ enum Job {
     ClientTable(client_table::ClientTableOptions),
     /// Damage the data directories of real servers, and check what they serve and keep
     Damage(damage::DamageOptions),
+    /// Follow the guides through a year of failures on one cluster from `kvraft init`; needs root
+    BadYear {
+        /// Test this program instead of building one
+        #[arg(long, value_name = "FILE")]
+        binary: Option<PathBuf>,
+    },
+    #[command(hide = true)]
+    BadYearIsolated { folder: PathBuf },
     /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
     Mistakes(mistakes::MistakeOptions),
     /// List the functions of the deterministic core that the simulator never runs
@@ -236,6 +245,8 @@ fn main() -> Result<()> {
         Job::Conditions(options) => conditions::conditions(&root, &options),
         Job::ClientTable(options) => client_table::client_table(&root, &options),
         Job::Damage(options) => damage::damage(&root, &options),
+        Job::BadYear { binary } => bad_year::bad_year(&root, binary),
+        Job::BadYearIsolated { folder } => bad_year::run_isolated(&folder),
         Job::Mistakes(options) => mistakes::mistakes(&root, &options),
         Job::Coverage(options) => coverage::coverage(&root, &options),
         Job::Determinism => determinism::determinism(&root),

@@ -11,15 +11,24 @@ use crate::run::{cargo, output, run, target_folder};
 
 /// Fails with a list of all missing programs, and how to install them.
 pub(crate) fn need(programs: &[&str]) -> Result<()> {
-    let path = env::var_os("PATH").unwrap_or_default();
     let mut missing = BTreeSet::new();
     for program in programs {
-        if !env::split_paths(&path).any(|folder| folder.join(program).is_file()) {
+        if find(program).is_none() {
             missing.insert(format!("{program} is not on PATH: {}", installation(program)));
         }
     }
     ensure!(missing.is_empty(), "{}", Vec::from_iter(missing).join("\n"));
     Ok(())
+}
+
+/// Looks up a program on `PATH`.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path).map(|folder| folder.join(program)).find(|file| file.is_file())
+}
+
+pub(crate) fn is_root() -> Result<bool> {
+    Ok(output(Command::new("id").arg("-u"))?.trim() == "0")
 }
 
 /// Finds a tool of the compiler's LLVM version, since the format of counters changes with it.
@@ -89,13 +98,14 @@ fn installation(program: &str) -> String {
         "mvn" => "install Maven 3.10 or newer from https://maven.apache.org".to_owned(),
         "node" | "npm" => "install Node.js 26 or newer from https://nodejs.org".to_owned(),
         "objdump" | "size" | "strip" => debian("binutils"),
-        "nsenter" | "prlimit" | "unshare" => debian("util-linux"),
+        "nsenter" | "prlimit" | "setpriv" | "unshare" => debian("util-linux"),
         "promtool" => debian("promtool (in Debian 12: prometheus)"),
         "protoc" => debian("protobuf-compiler"),
         "psql" => debian("postgresql-client"),
         "python3" => "install Python 3.15 or newer from https://www.python.org".to_owned(),
         "qemu-aarch64" => debian("qemu-user"),
         "qemu-system-x86_64" => debian("qemu-system-x86"),
+        "script" => debian("bsdutils"),
         "sha256sum" => debian("coreutils"),
         "systemd-analyze" => debian("systemd"),
         "weed" => conda("seaweedfs"),

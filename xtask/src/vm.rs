@@ -14,7 +14,7 @@ use crate::conformance::build_last_release;
 use crate::part::Part;
 use crate::processes::Guard;
 use crate::run::{Step, build_kvraft, empty_folder, output, run, run_all_steps, target_folder};
-use crate::tools::need;
+use crate::tools::{is_root, need};
 
 pub(crate) const TOOLS: &[&str] =
     &["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"];
@@ -63,10 +63,6 @@ pub(crate) fn check_vm(root: &Path, options: &VmOptions) -> Result<()> {
         _ => Step::new(name, move || boot(folder, name)),
     });
     run_all_steps(steps.collect())
-}
-
-fn is_root() -> Result<bool> {
-    Ok(output(Command::new("id").arg("-u"))?.trim() == "0")
 }
 
 /// Builds the guest's disk and kernel, unless the current script has already built them.

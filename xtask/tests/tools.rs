@@ -3,7 +3,8 @@
 use std::process::Command;
 
 /// Each command, and some of the programs that it needs.
-const COMMANDS: [(&str, &str); 20] = [
+const COMMANDS: [(&str, &str); 21] = [
+    ("bad-year", "etcdctl ip script setpriv"),
     ("bench", "etcdctl go"),
     ("bench-storage", "etcdctl go"),
     ("browser-tests", "chromium etcdctl npm"),

@@ -10,7 +10,9 @@ use super::inputs::Inputs;
 use super::new_seeds::simulate_new_seeds;
 use crate::conformance::{CHART_TOOLS, Group, QUICK_TOOLS};
 use crate::part::Part;
-use crate::{browser_tests, client_table, conditions, damage, fuzz, packages, release, vm};
+use crate::{
+    bad_year, browser_tests, client_table, conditions, damage, fuzz, packages, release, vm,
+};
 
 type Run = fn(&Inputs<'_>, Part) -> Result<()>;
 
@@ -76,6 +78,10 @@ const CHECKS: &[Check] = &[
     Check::new("soak", checks::run_soak).needs(&[GO_TOOLS]),
     // Installation.
     Check::new("packages", checks::test_packages).needs(&[packages::TOOLS]),
+    Check::new("bad-year", |inputs, _| {
+        bad_year::bad_year(inputs.root, Some(inputs.kvraft()?.to_owned()))
+    })
+    .needs(&[bad_year::TOOLS]),
     Check::new("install", |inputs, _| release::check_install(inputs.root)),
     Check::new("guest", checks::test_in_guest).split(5).needs(&[vm::TOOLS]),
 ];

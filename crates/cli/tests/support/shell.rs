@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-pub(crate) use kvraft_harness::repository_path;
+pub(crate) use kvraft_harness::{code_blocks, repository_path, substitute};
 use kvraft_wait::{TEST_TIME_MAX, retry};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -26,35 +26,6 @@ END
 chmod +x bin/kvraft
 PATH=$PWD/bin:$PATH
 "#;
-
-/// Returns the code blocks of a document that are in `language`, without their list indentation.
-pub(crate) fn code_blocks(document: &str, language: &str) -> Vec<String> {
-    let text = fs::read_to_string(repository_path(document)).unwrap();
-    let mut lines = text.lines();
-    let mut blocks = Vec::new();
-    while let Some(line) = lines.next() {
-        let Some((indent, tag)) = line.split_once("```") else { continue };
-        let body = lines.by_ref().take_while(|line| line.trim() != "```");
-        let body = body.map(|line| format!("{}\n", line.strip_prefix(indent).unwrap_or(line)));
-        let body: String = body.collect();
-        if tag == language {
-            blocks.push(body);
-        }
-    }
-    blocks
-}
-
-/// Applies the replacements in order. Each must match, because a script that keeps a fixed port or
-/// path of the document would disturb other programs.
-#[track_caller]
-pub(crate) fn substitute(script: &str, replacements: &[(&str, &str)]) -> String {
-    let mut script = script.to_owned();
-    for (old, new) in replacements {
-        assert!(script.contains(old), "{old:?} is not in:\n{script}");
-        script = script.replace(old, new);
-    }
-    script
-}
 
 /// A shell that leads its own process group, so that its background jobs do not outlive the test.
 struct Shell(Child);

@@ -1,7 +1,8 @@
-//! Commands, files, certificates, seeds and parallel jobs, for tests, `xtask`, `conditions` and
-//! `damage`.
+//! Commands, files, documents, certificates, seeds and parallel jobs, for tests, `xtask`,
+//! `conditions` and `damage`.
 
 mod certificates;
+mod documents;
 mod files;
 
 use std::{ops::Range, path::Path, process::Command, sync::Mutex};
@@ -9,6 +10,7 @@ use std::{ops::Range, path::Path, process::Command, sync::Mutex};
 use anyhow::{Context as _, Result, ensure};
 
 pub use certificates::{Authority, Certificate};
+pub use documents::{code_blocks, substitute};
 pub use files::{files_below, remove_folder, repository_path};
 
 /// Makes a wrapper dereference to one of its fields. Tests use wrappers to add their own clients
