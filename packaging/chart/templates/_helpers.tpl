@@ -147,7 +147,7 @@ admit them all. Without a cluster, as in `helm template`, this finds nothing.
 {{- fail "restore.at and restore.revision need restore.location" }}
 {{- end }}
 {{- if and (.restore).location (eq (trimSuffix "/" (.restore).location) (trimSuffix "/" (default "" (.backup).location))) }}
-{{- fail "a restored cluster cannot continue the old backup: give backup.location a new prefix" }}
+{{- fail "backup.location equals restore.location, so a rehearsal could take over that backup: clear backup.location until you have removed restore.location" }}
 {{- end }}
 {{- end }}
 {{- end }}

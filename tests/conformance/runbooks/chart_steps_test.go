@@ -161,7 +161,7 @@ func (s *sequence) takeSnapshot() {
 	s.settle()
 }
 
-// provideBackup sets a new prefix if there is none, or if the guide requires one.
+// provideBackup gives each cluster its own prefix, because the model has one history per prefix.
 func (s *sequence) provideBackup() {
 	r := s.current
 	if s.backupOwners[r.backup] != s.model.lifetime {

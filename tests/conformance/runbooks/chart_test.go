@@ -100,30 +100,31 @@ func restoreChartBackup(t *testing.T) {
 
 	n.Log("a restore leaves other data alone")
 	n.setValues(n.guideBlock("restore: "))
-	n.operate("cd work; helm upgrade kvraft packaging/chart --values values.yaml --wait " +
-		"--set backup.location=")
+	n.operate("cd work; helm upgrade kvraft packaging/chart --values values.yaml --wait")
 	n.expectCount(n.pods["kvraft-0"].process.Log(), "restore-from is ignored", 1)
 
 	n.Log("a restore, into a cluster that requires client certificates")
 	n.followGuide("delete pvc --selector")
-	n.setValues("tls: {secretName: kvraft-tls, clientCertAuth: true}\n" +
-		"backup: {location: 's3://backups/prod-2', tlsSecretName: kvraft-tls}")
+	n.setValues("tls: {secretName: kvraft-tls, clientCertAuth: true}")
 	n.followGuide(helmInstall)
 	n.expectCount(n.pods["kvraft-0"].process.Log(), "restored the backup", 1)
 	n.expectColor("kvraft-1", "blue", asRoot)
-	n.putAndAwaitBackup("green")
+	n.output(n.inPod("kvraft-0", "put --command-timeout 1m color green"+asRoot))
 
 	n.Log("while the restore is still set, neither a restart nor a lost volume loses writes")
 	n.replacePod("kvraft-1", "")
 	n.expectColor("kvraft-1", "green", asRoot)
 	n.replacePod("kvraft-2", "pvc/data-kvraft-2")
 	n.expectColor("kvraft-2", "green", asRoot)
-	n.setValues("restore: {}")
+
+	n.Log("the backup continues in its old location")
+	n.setValues("restore: {}\nbackup: {location: 's3://backups/prod', tlsSecretName: kvraft-tls}")
 	n.followGuide(helmUpgrade)
 	n.replacePod("kvraft-0", "pvc/data-kvraft-0")
 	n.expectColor("kvraft-0", "green", asRoot)
+	n.putAndAwaitBackup("yellow")
 	n.loseAndRecoverQuorum()
-	n.expectColor("kvraft-2", "green", asRoot)
+	n.expectColor("kvraft-2", "yellow", asRoot)
 	n.putAndAwaitBackup("red")
 }
 
@@ -140,8 +141,6 @@ func (n *node) loseAndRecoverQuorum() {
 		n.output(n.inPod("kvraft-1", addMember(name)+asRoot))
 	}
 	n.followGuide("ETCD_FORCE_NEW_CLUSTER-")
-	n.setValues("backup: {location: 's3://backups/prod-3', tlsSecretName: kvraft-tls}")
-	n.followGuide(helmUpgrade)
 }
 
 func addMember(name string) string {

@@ -51,7 +51,7 @@ func TestChartRejectsContradictoryValues(t *testing.T) {
 		"monitoring.rules=a.yml":  "--set-file",
 
 		"restore.location=s3://a,restore.revision=5,restore.at=now":       "only one",
-		"restore.location=s3://a/b/,backup.location=s3://a/b":             "new prefix",
+		"restore.location=s3://a/b/,backup.location=s3://a/b":             "clear backup.location",
 		"tls.secretName=a,tls.clientCertAuth=true,backup.location=s3://a": "backup.tlsSecretName",
 	} {
 		c.expectFailure("helm template kvraft packaging/chart --set image=kvraft,"+values, message)
