@@ -23,6 +23,8 @@ for server in b=10.0.0.2 c=10.0.0.3; do
     --data-dir "/srv/$name/var/lib/kvraft/data"
 done
 retry follow guides/production.md 'kvraft status'
+# Without this flag, the command succeeds even if the cluster has no leader.
+retry kvraft status --ready
 prints 'kvraft 600' stat --format '%U %a' /etc/kvraft/peer.key
 prints 'kvraft 700' stat --format '%U %a' /var/lib/kvraft/data
 
