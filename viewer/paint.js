@@ -546,7 +546,8 @@ export class Painter {
       if (!from) continue;
       const x = this.x(run.at[send]);
       const down = to && to.middle < from.middle ? -1 : 1;
-      const reach = 18;
+      // In the next lane, the cross would seem to belong to another node.
+      const reach = Math.min(18, from.height / 2 - 4);
       const y = from.middle + down * (reach + 3);
       // Broken: a dash, a gap, a dash, and a cross where it ends.
       context.moveTo(x, from.middle + down * 3);
