@@ -54,6 +54,7 @@ export function blockedLinks({ run }, time) {
  * @param {number} time
  */
 function* links(history, places, time) {
+  if (!history.hasLinks) return;
   const isBlocked = blockedLinks(history, time);
   for (const [a, from] of places) {
     for (const [b, to] of [...places].filter(([b]) => b > a)) {

@@ -190,6 +190,8 @@ export class History {
     /** Whether the recording looks into the servers. A chaos run sees them only from outside. */
     this.hasLogs = run.seed !== null
       || run.changes.kind.some((kind) => kind >= CHANGE.COMMIT && kind <= CHANGE.APPEND);
+    /** Whether the recording knows which links are cut. Those that real servers write do not. */
+    this.hasLinks = run.seed !== null || (run.clock !== "logical" && !this.hasLogs);
     this.classOfShape = run.shapes.map((shape) => classOf(plainKind(shape.kind)));
     this.markOfShape = run.shapes.map((shape) => MARKS.get(shape.kind) ?? null);
     this.servers = run.nodes.map((node) => (node.kind === "server" ? new ServerHistory() : null));

@@ -231,15 +231,17 @@ export class LivePanel {
   }
 
   #partitionRow() {
+    const fault = () => `partition split ${[...this.#chosen]}`;
+    const isPending = this.#simulation.isPending({ do: "fault", text: fault() });
     /** @param {MouseEvent} event */
     const onclick = (event) => {
       if (event.detail > 1) return;
-      if (this.#chosen.size > 0) this.#simulation.fault(`partition split ${[...this.#chosen]}`);
+      if (this.#chosen.size > 0) this.#simulation.fault(fault());
       else this.#simulation.report("Select the servers of one side, and then partition them.");
     };
     const split = make(
       "button",
-      { type: "button", id: "live-split", onclick },
+      { type: "button", id: "live-split", "aria-disabled": isPending ? "true" : null, onclick },
       "Partition selected",
     );
     return make("p", { class: "links" }, split, this.#button("Heal partitions", "heal"));

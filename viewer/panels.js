@@ -348,9 +348,12 @@ function standing(index, { applied, commit, durable }) {
   return durable === UNKNOWN ? ["not known to be committed", "?"] : ["in memory", "○"];
 }
 
+/** The recording keeps the last state of a server that is down, of which only the disk remains. */
+const isLostInCrash = (index, { power, durable }) => power === "down" && durable !== UNKNOWN && index > durable;
+
 function logRow(stage, servers, states, index, key) {
   const { history, shown: event } = stage;
-  const entries = servers.map((node) => history.entry(node, index, event));
+  const entries = servers.map((node, place) => (isLostInCrash(index, states[place]) ? null : history.entry(node, index, event)));
   const terms = new Set(entries.filter(Boolean).map((entry) => entry.term));
   const isUneven = terms.size > 1
     || entries.some((entry, place) => !entry && index >= states[place].first);

@@ -85,7 +85,7 @@ export function showCluster(overview) {
   const noMetrics = metricsError && `cannot read /metrics: ${metricsError}`;
   throughput.update(points, noMetrics ?? "no data yet");
   const lacksWrites = !noMetrics && points.every(({ writeLatency }) => writeLatency === null);
-  latency.update(points, noMetrics ?? "no requests yet", lacksWrites ? NO_WRITE_LATENCY : "");
+  latency.update(points, noMetrics ?? "no timed requests", lacksWrites ? NO_WRITE_LATENCY : "");
   const tables = top
     ? [
         busiest("prefixes", top.prefixes, top.error, (name) =>

@@ -263,9 +263,13 @@ test("the details show the same run, and the picture continues from them", async
   const exercise = await Exercise.open(page, site, "write");
   const leader = await exercise.leader();
   await expect(page.locator("#live-bar")).toBeHidden();
+  await exercise.press("Send a put", "Skip");
+  await expect(exercise.entries(leader, "in-memory")).toHaveText([/x = 2/]);
   await exercise.press(`Crash ${leader}`);
   await exercise.press("Show details");
   await expect(page.locator("#diagrams")).toBeVisible();
+  await expect(page.locator("#logs")).toContainText("Put(x,1)");
+  await expect(page.locator("#logs")).not.toContainText("Put(x,2)");
   await expect(page.locator("#cluster .down title")).toContainText(leader);
   // The simulation has run ahead of the picture, but the details must not give the election away.
   await expect(page.locator("#cluster .leader")).toHaveCount(0);

@@ -57,6 +57,7 @@ interface RunHistory {
     }[];
   };
   end: number;
+  hasLinks: boolean;
   arrival: Int32Array;
   target: Int16Array;
   name(node: number): string;

@@ -44,6 +44,7 @@ function failover() {
 
 test("an election in a trace starts at the failure that the coordinator detected", async ({
   viewer,
+  page,
 }) => {
   writeFileSync(scratch("failover.log"), failover());
   kvraft("trace convert --to html", scratch("failover.log"), "-o", scratch("failover.html"));
@@ -59,4 +60,7 @@ test("an election in a trace starts at the failure that the coordinator detected
   expect(story[1]).toContain("notifies server 2 that the leader, server 1, has failed");
   expect(story.at(-1)).toContain("leads term 2");
   expect(view).toBe("coord considers these servers alive: 2, 3, 4");
+  // A trace does not know which links are cut.
+  await expect(page.locator("#cluster .server")).toHaveCount(2);
+  await expect(page.locator("#cluster line")).toHaveCount(0);
 });
