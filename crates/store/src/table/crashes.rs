@@ -37,8 +37,9 @@ struct FileState {
     durable: Vec<u8>,
     /// Changes since the last sync, in order.
     pending: Vec<Change>,
-    /// The old contents of the sectors that the last sync overwrote, used to simulate lost writes.
-    previous: Vec<Change>,
+    /// The old contents of the sectors that the last two syncs overwrote, used to simulate lost
+    /// writes. A commit syncs its blocks, and then its header.
+    previous: [Vec<Change>; 2],
     /// Number of mutating operations until the crash, after which all of them fail.
     crashes_after: Option<u64>,
 }
@@ -193,7 +194,8 @@ impl DiskFile for File {
             Change::Len(_) => None,
         });
         let replaced: BTreeMap<_, _> = written.collect();
-        state.previous = replaced.into_iter().map(|(at, old)| Change::Write(at, old)).collect();
+        state.previous.swap(0, 1);
+        state.previous[1] = replaced.into_iter().map(|(at, old)| Change::Write(at, old)).collect();
         Ok(())
     }
 }
@@ -322,7 +324,7 @@ fn committed_rows_survive_any_crash() {
     assert!(commit_count > 500, "{commit_count}");
 }
 
-/// If the disk loses some writes of its last sync, the table either holds the rows of some commit
+/// If the disk loses some writes of its last syncs, the table either holds the rows of some commit
 /// or is unreadable. Nothing panics.
 #[test]
 fn lost_writes_never_expose_uncommitted_rows() {
@@ -346,8 +348,9 @@ fn lost_writes_never_expose_uncommitted_rows() {
         let mut state = file.lock();
         state.crashes_after = None;
         state.end(Crash::Power, &mut prng);
+        let previous = state.previous.concat();
         for _ in 0..prng.between(1, 8) {
-            if let Some(lost) = prng.pick(&state.previous).cloned() {
+            if let Some(lost) = prng.pick(&previous).cloned() {
                 apply(&mut state.durable, &lost);
             }
         }

@@ -281,9 +281,11 @@ fn large_checkpoint_is_synced_once_per_mebibyte() {
         let disk = formatted();
         let mut table = Table::open(&disk, &Options::default()).unwrap();
         table.enable_segments().unwrap();
-        let before = disk.stats().sync_count;
         let value = value(0, 4096);
-        commit(&mut table, (1..=record_count).map(|it| put(it, &value)).collect()).unwrap();
+        // Growing the table's file syncs too, so let a first checkpoint do that.
+        commit(&mut table, (1..=2048).map(|it| put(it, &value)).collect()).unwrap();
+        let before = disk.stats().sync_count;
+        commit(&mut table, (1..=record_count).map(|it| put(2048 + it, &value)).collect()).unwrap();
         disk.stats().sync_count - before
     };
     assert_eq!(sync_count(4 * 256), sync_count(256) + 3);

@@ -26,10 +26,6 @@ fn set_reserve(options: &mut OpenOptions) {
     options.store.record_segment_size_bytes = 128 << 10;
 }
 
-fn start_group() -> Group {
-    start_tuned(set_reserve)
-}
-
 fn start_with_expiring_lease() -> Group {
     start_with_lease(set_reserve, 300)
 }
@@ -281,9 +277,15 @@ fn checkpoint_with_a_small_reserve_leaves_room_for_copied_pages() {
 
 #[test]
 fn quota_of_the_file_system_rejects_puts_until_space_is_freed() {
-    let mut group = start_group();
+    // Only the reserve file is free when the quota is reached. With the other tests' reserve, it is
+    // no larger than one step in the growth of the table's file.
+    let mut group = start_tuned(|options| {
+        set_reserve(options);
+        options.node.reserve_size_bytes = 3 * RESERVE_BYTES;
+        options.store.reserve_size_bytes = 3 * RESERVE_BYTES;
+    });
     for disk in group.disks.values() {
-        disk.set_quota(disk.size_bytes() + 4 * RESERVE_BYTES);
+        disk.set_quota(disk.size_bytes() + 8 * RESERVE_BYTES);
     }
     fill(&mut group, 10, 2000);
     restart(&mut group, &[A, B, C]);
