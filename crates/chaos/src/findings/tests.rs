@@ -18,7 +18,7 @@ fn check(start: &str, endings: &[(&str, &str)]) {
         let log = script::record(&format!("{start}; {ending}"));
         let findings = super::judge(&log, &[]).findings;
         // A page opens at the last evidence, which must be a request.
-        let requests = crate::report::transcript::requests(&log);
+        let requests = script::requests(&log);
         for finding in &findings {
             let culprit = requests.iter().find(|it| Some(&it.evidence) == finding.evidence.last());
             assert!(culprit.is_some(), "{ending}: {finding:#?}");

@@ -16,6 +16,7 @@ use kvraft_proto::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
+pub(super) use crate::report::transcript::requests;
 use crate::{
     findings::{
         clients::{Process, ProcessId, Role},

@@ -114,7 +114,7 @@ mod tests {
             ("5\u{e9}", None),
         ] {
             let mut headers = HeaderMap::new();
-            headers.insert("grpc-timeout", text.parse().unwrap());
+            headers.insert("grpc-timeout", text.as_bytes().try_into().unwrap());
             let expected = expected.map(|time: u128| time + CLIENT_TIMEOUT_MARGIN.as_millis());
             assert_eq!(timeout_of(&headers).map(|time| time.as_millis()), expected, "{text:?}");
         }
