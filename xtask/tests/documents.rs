@@ -105,11 +105,11 @@ fn raft_excerpts_match_the_code() {
     let page = read("docs/internals/raft.md");
     let parts: Vec<_> = page.split("```").collect();
     assert!(parts.len() > 1, "the page has no excerpt");
-    for pair in parts.chunks_exact(2) {
-        let step = pair[0].trim_end().lines().next_back().expect("text precedes an excerpt");
-        let excerpt = without_spaces(pair[1].trim_start_matches("rust"));
+    for [text, code] in parts.as_chunks().0 {
+        let step = text.trim_end().lines().next_back().expect("text precedes an excerpt");
+        let excerpt = without_spaces(code.trim_start_matches("rust"));
         let mut files = step.split("](../../").skip(1).filter_map(|rest| rest.split(')').next());
-        assert!(files.any(|file| without_spaces(&read(file)).contains(&excerpt)), "{}", pair[1]);
+        assert!(files.any(|file| without_spaces(&read(file)).contains(&excerpt)), "{}", code);
     }
 }
 

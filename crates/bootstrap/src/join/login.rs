@@ -39,7 +39,7 @@ impl Login {
         let certificate = self.tls.as_ref().and_then(|tls| tls.cert_file.as_ref());
         let certificate = certificate.map(|path| format!("the certificate {}", path.display()));
         let user = self.user.as_ref().map(|(name, _)| format!("the user {name:?}"));
-        let login = user.or(certificate.clone());
+        let login = user.or_else(|| certificate.clone());
         if error.contains(USER_NAME_EMPTY) {
             Some("authentication is enabled, and this server has no login".to_owned())
         } else if error.contains("authentication failed") {

@@ -78,7 +78,7 @@ fn of_watch(log: &Log, watch: &Watch) -> RecordedRequest {
     let created_at = watch.created.map(|(at, _)| at);
     RecordedRequest {
         sent_at: watch.sent_at,
-        answered_at: created_at.or(watch.ended.map(|(at, _)| at)),
+        answered_at: created_at.or_else(|| watch.ended.map(|(at, _)| at)),
         process: log.processes.label(watch.sender.process),
         client: log.processes.client_label(watch.sender.process),
         connection: watch.sender.connection,

@@ -197,7 +197,7 @@ fn requests_of_the_web_page_are_logged_with_its_user() {
         );
     }
     let flags = ["--user=alice:a", "--command-timeout=60s", "--endpoints", &node.client];
-    let (_page, url) = open_page(&node, &flags);
+    let (_page, url) = open_page(node, &flags);
 
     // In base64, the keys are `k` and `x`.
     call_page(&url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);

@@ -78,7 +78,7 @@ impl SavedSearch {
         while newest.len() < LISTED_COUNT_MAX
             && let Some(mut deletion) = kept.pop_back()
         {
-            deletion.intact_revision.get_or_insert(deletion.revisions.start() - 1);
+            deletion.intact_revision.get_or_insert_with(|| deletion.revisions.start() - 1);
             let whole = deletion.selection.take();
             deletion.select(&bounds, whole, &mut kept);
             newest.insert(0, deletion);

@@ -35,7 +35,7 @@ impl ServicePort {
         connections_max: usize,
         handle: impl FnOnce(Stream, Remote, u64) -> F + Clone + Send + 'static,
     ) {
-        for number in 1.. {
+        for number in 1..=u64::MAX {
             let (socket, from) = self.listener.accept().await;
             // Remove the finished tasks, so that only open connections count.
             while self.connections.try_join_next().is_some() {}

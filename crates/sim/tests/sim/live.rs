@@ -82,7 +82,8 @@ fn finished_run_rejects_faults() {
 }
 
 fn execute(session: &mut Session, command: &Value) -> Value {
-    serde_json::from_str(&session.execute(&command.to_string(), Duration::ZERO).status).unwrap()
+    serde_json::from_str(&session.execute(&command.to_string(), Duration::ZERO).status)
+        .expect("the status is JSON")
 }
 
 fn run_until_ms(session: &mut Session, time_ms: u64) -> Value {
@@ -100,7 +101,7 @@ fn own_operations(run: &Run) -> Vec<String> {
     let own = run.operations.iter().filter(|operation| operation.keys == ["mine".into()]);
     own.map(|operation| {
         let client = &run.nodes[usize::from(operation.client.0)].name;
-        let answer = operation.answer.split(" at ").next().unwrap();
+        let answer = operation.answer.split(" at ").next().expect("a split has a first part");
         format!("{client} {}: {answer}", operation.text)
     })
     .collect()

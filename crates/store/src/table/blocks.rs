@@ -353,7 +353,7 @@ impl Blocks {
             let range = Some((physical, out.len()));
             self.file.read_at(physical, out).inspect_err(|_| self.lock().failed_read = range)?;
             let state = self.lock();
-            for (block, bytes) in (first..).zip(out.chunks_exact(BLOCK_BYTES)) {
+            for (block, bytes) in (first..).zip(out.as_chunks::<BLOCK_BYTES>().0) {
                 let sum = state.sums.get(block);
                 let matches = match sum {
                     0 => bytes.iter().all(|byte| *byte == 0),
@@ -388,7 +388,7 @@ impl Blocks {
             let bytes = &bytes[range];
             self.file.write_at(physical, bytes)?;
             let mut state = self.lock();
-            for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
+            for (block, bytes) in (first..).zip(bytes.as_chunks::<BLOCK_BYTES>().0) {
                 state.sums.set(block, block_sum(block, bytes));
             }
             Ok(())

@@ -159,9 +159,9 @@ impl DiskFile for File {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let mut state = self.lock();
         let first = usize::try_from(offset).unwrap() / SECTOR_BYTES;
-        for (index, bytes) in (first..).zip(bytes.chunks_exact(SECTOR_BYTES)) {
+        for (index, bytes) in (first..).zip(bytes.as_chunks::<SECTOR_BYTES>().0) {
             state.count_change()?;
-            let change = Change::Write(index, Box::new(bytes.try_into().unwrap()));
+            let change = Change::Write(index, Box::new(*bytes));
             apply(&mut state.cache, &change);
             state.pending.push(change);
         }

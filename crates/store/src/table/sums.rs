@@ -221,8 +221,8 @@ impl Sums {
                 continue;
             }
             let mut bytes = [0; SECTOR_BYTES];
-            for (word, sum) in bytes.chunks_exact_mut(4).zip(&sector.sums) {
-                word.copy_from_slice(&sum.to_le_bytes());
+            for (word, sum) in bytes.as_chunks_mut().0.iter_mut().zip(&sector.sums) {
+                *word = sum.to_le_bytes();
             }
             bytes[SECTOR_BYTES - 8..].copy_from_slice(&self.number.to_le_bytes());
             unwritten.push((copy_offset(*index, 1 - sector.copy), bytes));

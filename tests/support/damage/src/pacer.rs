@@ -30,7 +30,9 @@ impl Pacer {
     /// Waits for spare CPU time, and runs `case`.
     pub(crate) fn run<T>(&self, case: impl FnOnce() -> T) -> T {
         let gate = self.gate.lock();
-        while self.running_count.load(Ordering::Relaxed) >= RUNNING_COUNT_MIN && is_busy() {}
+        while self.running_count.load(Ordering::Relaxed) >= RUNNING_COUNT_MIN && is_busy() {
+            std::hint::spin_loop();
+        }
         self.running_count.fetch_add(1, Ordering::Relaxed);
         drop(gate);
         let result = case();

@@ -30,7 +30,6 @@ pub struct RestoreJob {
 impl RestoreJob {
     /// Returns a callback that logs the progress of `step`. It receives the bytes processed since
     /// its last call, and returns false once the restore is cancelled.
-    #[must_use]
     pub fn track(&self, step: &'static str, size_bytes: u64) -> Box<dyn FnMut(u64) -> bool + Send> {
         tracing::info!(step, size_bytes, "reading the backup");
         Box::new(track("reading the backup", size_bytes, &self.cancelled))

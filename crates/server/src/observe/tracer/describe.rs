@@ -278,7 +278,8 @@ impl Caller {
     pub(crate) fn new(metadata: &HeaderMap, session: Option<SessionOp>) -> Self {
         let text_of = |key| str::from_utf8(metadata.get(key)?.as_bytes()).ok();
         let token = text_of(METADATA_TRACE).and_then(|token| Token::from_base64(token).ok());
-        let name = token.as_ref().map(|token| &*token.sender).or(text_of(METADATA_TRACE_NAME));
+        let name =
+            token.as_ref().map(|token| &*token.sender).or_else(|| text_of(METADATA_TRACE_NAME));
         Self {
             client_id: name.filter(|name| is_identity(name)).unwrap_or_default().to_owned(),
             session: Some(session.map_or(0, |session| session.client.0)),

@@ -54,7 +54,7 @@ impl DamagedFile {
         }
         let mut bytes = vec![0; blocks.clone().count() * BLOCK_BYTES];
         let mut is_intact = true;
-        for (block, part) in blocks.zip(bytes.chunks_exact_mut(BLOCK_BYTES)) {
+        for (block, part) in blocks.zip(bytes.as_chunks_mut::<BLOCK_BYTES>().0) {
             let is_read = self.file.read_at(physical_offset(block), part).is_ok();
             is_intact &=
                 is_read && read_both_sums(&*self.file, block).contains(&block_sum(block, part));

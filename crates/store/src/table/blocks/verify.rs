@@ -161,7 +161,7 @@ impl Blocks {
         let size = stretch.clone().count() * BLOCK_BYTES;
         let bytes = self.file.read_uncached(physical_offset(stretch.start), size);
         let bytes = bytes.unwrap_or_default();
-        let mut stored = bytes.chunks_exact(BLOCK_BYTES);
+        let mut stored = bytes.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| block.as_slice());
         stretch.filter(|block| !self.is_intact(*block, stored.next().unwrap_or_default())).collect()
     }
 
