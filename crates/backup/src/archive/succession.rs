@@ -151,7 +151,7 @@ impl Archive {
 
 /// A sample of a cluster's keys that were created up to the last archived revision.
 ///
-/// If the cluster descends from the archived one, all these keys existed at [`Self::newest`], and
+/// If the cluster descends from the archived one, all these keys existed at `newest`, and
 /// those that were last written up to then had their current value.
 #[derive(Debug)]
 pub struct InheritedKeys {
