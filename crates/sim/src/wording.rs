@@ -7,6 +7,7 @@
 use std::fmt::Debug;
 
 use kvraft_base::{HardState, Index, Instant, MemberId, Members, Position};
+use kvraft_kv::{WatchResponse, decode_events};
 
 /// Names a log entry: `entry 5 of term 2`.
 pub(crate) fn entry_name(position: Position) -> String {
@@ -46,6 +47,36 @@ pub(crate) fn quorum_of(members: &Members) -> String {
         return text;
     }
     format!("{text}, and a majority of {}", server_list(members.voters_outgoing()))
+}
+
+/// Describes a watch response: `watcher 7 at revision 2: put "k1"`.
+pub(crate) fn watch_response(response: &WatchResponse) -> String {
+    let content = if response.canceled {
+        "cancelled".to_owned()
+    } else if response.created {
+        "created".to_owned()
+    } else if response.deferred.is_some() {
+        "the events of a large revision".to_owned()
+    } else if response.events.is_empty() {
+        "progress".to_owned()
+    } else {
+        describe_events(response)
+    };
+    let receiver = match response.watch_id {
+        -1 => "the stream".to_owned(),
+        id => format!("watcher {id}"),
+    };
+    format!("{receiver} at revision {}: {content}", response.revision)
+}
+
+fn describe_events(response: &WatchResponse) -> String {
+    let Ok(events) = decode_events(&response.events) else {
+        return "malformed events".to_owned();
+    };
+    let [event, others @ ..] = events.as_slice() else { return "no event".to_owned() };
+    let verb = if event.is_delete { "delete" } else { "put" };
+    let first = format!("{verb} {}", brief(&event.kv.key));
+    if others.is_empty() { first } else { format!("{first}, and {} more", others.len()) }
 }
 
 /// Returns a value's `Debug` text, for hashes, sizes and stable names.

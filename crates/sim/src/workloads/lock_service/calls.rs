@@ -165,7 +165,7 @@ impl Calls {
         let step = it.call.next_step(queues);
         let by = Requester::server();
         world.trace_server(process.id, "queue", number, || {
-            format!("call {number} {}", brief(&step))
+            format!("call {} {}", number - NUMBER_BASE, brief(&step))
         });
         close(world, process, it.stream.take());
         let on_end = move |it: &mut Contenders, world: &mut World, reply: Option<Reply>| {

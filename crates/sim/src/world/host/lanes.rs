@@ -26,7 +26,7 @@ use crate::{
     plan::Milestone,
     trace::digest,
     types::{Counter, RequestKind},
-    wording::{brief, debug_text, plain},
+    wording::{debug_text, plain, watch_response},
     world::{
         Cause, Event, LANE_DELAY, Purpose, World, actors::Signal, observers::Notice,
         recording::raft_event_line,
@@ -471,7 +471,7 @@ impl Host for StepHost<'_> {
             return;
         }
         let hash = stream ^ response.revision.cast_unsigned() << 20;
-        self.world.trace_server(self.id, "watch", hash, || brief(&response));
+        self.world.trace_server(self.id, "watch", hash, || watch_response(&response));
         self.world.publish(&Notice::WatchOutput(self.id, stream, &response));
         self.world.signal(Signal::Watch(self.id, stream, Some(response)));
     }
