@@ -7,14 +7,15 @@ const OWNERS_MAX = 1 << 16;
 
 export const FATES = ["", "delivered", "lost", "pending"];
 export const ROLES = ["follower", "pre-candidate", "candidate", "leader"];
-export const POWERS = ["up", "down", "paused"];
+export const POWERS = ["up", "down", "paused", "silent"];
 export const BANDS = ["crash", "pause", "partition", "link", "disk", "clock"];
 export const OUTCOMES = ["ok", "failed", "unknown"];
 
 /** The numbers of fates, roles and powers: their places in the lists of names. */
 export const FATE = { NOT_SENT: 0, DELIVERED: 1, LOST: 2, PENDING: 3 };
 export const ROLE = { FOLLOWER: 0, PRE_CANDIDATE: 1, CANDIDATE: 2, LEADER: 3 };
-export const POWER = { UP: 0, DOWN: 1, PAUSED: 2 };
+export const POWER = { UP: 0, DOWN: 1, PAUSED: 2, SILENT: 3 };
+export const isGone = (power) => power === POWER.DOWN || power === POWER.SILENT;
 
 /** Kinds of change, by number. */
 export const CHANGE = {

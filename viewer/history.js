@@ -149,7 +149,7 @@ const MARKS = new Map([
 ]);
 
 /** Whether a server's process does not run, as far as is known. */
-export const isOff = ({ power }) => power === "down" || power === "paused";
+export const isOff = ({ power }) => power === "down" || power === "paused" || power === "silent";
 
 /** What a server does, in a word. */
 export const roleOf = (state) => (isOff(state) ? state.power : state.role);

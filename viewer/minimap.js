@@ -1,7 +1,7 @@
 // The whole run in a strip: how much happened, who led, what was wrong, and which part is in view.
 
 import { lowerBound } from "viewer/base.js";
-import { POWER, ROLE } from "viewer/decode.js";
+import { ROLE, isGone } from "viewer/decode.js";
 
 export class Minimap {
   constructor(canvas, stage, onMove) {
@@ -87,7 +87,7 @@ export class Minimap {
       if (!server) continue;
       const { spans } = server;
       for (let place = 0; place < spans.from.length; place++) {
-        if (spans.role[place] !== ROLE.LEADER || spans.power[place] === POWER.DOWN) continue;
+        if (spans.role[place] !== ROLE.LEADER || isGone(spans.power[place])) continue;
         const left = x(spans.from[place]);
         context.fillRect(left, 3, Math.max(x(spans.to[place]) - left - 1, 1), 4);
       }

@@ -5,7 +5,7 @@
 
 import { Arrows, arrowHead } from "viewer/arrows.js";
 import { formatSpan, formatTime, lowerBound, upperBound } from "viewer/base.js";
-import { BANDS, POWER, ROLE, isReceive, isSend } from "viewer/decode.js";
+import { BANDS, ROLE, isGone, isReceive, isSend } from "viewer/decode.js";
 import { explainFault } from "viewer/faults.js";
 import { CLASSES, isOff, roleAndTerm } from "viewer/history.js";
 import { LabelRow, fitName } from "viewer/labels.js";
@@ -315,7 +315,7 @@ export class Painter {
     for (let place = first; place < end; place++) {
       const x1 = Math.max(this.x(spans.from[place]), this.gutter);
       const x2 = Math.min(this.x(spans.to[place]), this.width);
-      const isLeader = spans.role[place] === ROLE.LEADER && spans.power[place] !== POWER.DOWN;
+      const isLeader = spans.role[place] === ROLE.LEADER && !isGone(spans.power[place]);
       if (isCrowded && !isLeader && x2 < painted + 1) continue;
       painted = x2;
       this.#segment(lane, place, spans, x1, Math.max(x2, x1 + (isLeader ? 1.5 : 0.5)));
@@ -357,13 +357,13 @@ export class Painter {
     const { context, theme } = this;
     const role = spans.role[place];
     if (x2 - x1 < NARROW) {
-      if (spans.power[place] === POWER.DOWN) return;
+      if (isGone(spans.power[place])) return;
       const color = role === ROLE.LEADER ? theme.leader : role !== ROLE.FOLLOWER ? theme.election : theme.faint;
       const height = [2, 5, 8, 16][role];
       this.pixels.box(x1, lane.middle - height / 2, x2 - x1, height, theme.word(color));
       return;
     }
-    if (spans.power[place] === POWER.DOWN) {
+    if (isGone(spans.power[place])) {
       context.fillStyle = theme.lane;
       context.fillRect(x1, lane.middle - 1, x2 - x1, 2);
       return;

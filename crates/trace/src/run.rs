@@ -248,6 +248,8 @@ pub enum Power {
     Down,
     /// The process is paused.
     Paused,
+    /// The process records nothing more. It may have exited, or be paused or cut off.
+    Silent,
 }
 
 /// A time interval during which a fault affected some nodes.

@@ -158,7 +158,7 @@ impl<'h, 'a> Converter<'h, 'a> {
                     self.tokens.insert(token.clone(), place);
                     event.fate = Some(Fate::Lost);
                 }
-                Action::ServerStart { .. } => mark_down_after_last(run, node),
+                Action::ServerStart { .. } => mark_after_last(run, node, Power::Down),
                 _ => {}
             }
             event.changes = self.states.changes(node, action);
@@ -268,7 +268,7 @@ impl<'h, 'a> Converter<'h, 'a> {
     /// Adds the facts that depend on the whole trace, and the rule violations.
     fn finish(self, run: &mut Run) {
         for node in self.states.stale_leaders() {
-            mark_down_after_last(run, node);
+            mark_after_last(run, node, Power::Silent);
         }
         let log = self.history.log();
         let judged = rules::judge(log).unwrap_or_else(|error| {
@@ -295,13 +295,13 @@ impl<'h, 'a> Converter<'h, 'a> {
     }
 }
 
-/// Marks a server as down from its last record on, because a killed server cannot record its own
-/// exit. Ignores `CreateTrace` records, because a restarted server may write one before it records
-/// its start.
-fn mark_down_after_last(run: &mut Run, node: NodeId) {
+/// Marks a server with `power` from its last record on, because a killed server cannot record its
+/// own exit. Ignores `CreateTrace` records, because a restarted server may write one before it
+/// records its start.
+fn mark_after_last(run: &mut Run, node: NodeId, power: Power) {
     let is_own_record = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
     if let Some(last) = run.events.iter_mut().rfind(is_own_record) {
-        last.changes.push(Change::Power(Power::Down));
+        last.changes.push(Change::Power(power));
     }
 }
 

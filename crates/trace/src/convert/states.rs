@@ -56,7 +56,7 @@ impl States {
     }
 
     /// Returns the servers that are still leader at their last record, although a later term has a
-    /// leader. A live server would have recorded stepping down.
+    /// leader. A trace does not show whether such a server has exited, or is paused or cut off.
     pub(super) fn stale_leaders(&self) -> Vec<NodeId> {
         let leads = |server: &Server| server.role == Some(Role::Leader);
         let stale_leaders =

@@ -171,10 +171,9 @@ fn broken_rules_become_violations() {
     assert_eq!(run.violations[0].check.as_ref(), "committed-once");
 }
 
-/// A killed leader cannot record its exit. If it later restarts or another server becomes leader,
-/// it is shown as down from its last record on.
+/// A killed leader cannot record its exit. A restart proves the exit, but a later leader does not.
 #[test]
-fn killed_leader_is_shown_as_down() {
+fn replaced_leader_is_silent_until_its_exit_is_known() {
     let leads = |server_id, term| Action::BecameLeader { server_id, term: Some(term) };
     let start = Action::ServerStart { server_id: 1, cluster_id: None };
     let mut server = Tracer::new("server1");
@@ -191,7 +190,9 @@ fn killed_leader_is_shown_as_down() {
     assert_eq!(down(&records), None);
     let mut other = Tracer::new("server2");
     records.extend([1, 2, 3].map(|term| other.record(1, &leads(2, term))));
-    assert_eq!(down(&records), Some(1));
+    assert_eq!(down(&records), None);
+    let run = run_of_log(&Log::from_records(records.clone()), "").unwrap();
+    assert!(run.events[1].changes.contains(&Change::Power(Power::Silent)));
     records.extend([server.create_trace(2), server.record(2, &start)]);
     assert_eq!(down(&records), Some(1), "the server is down until its restart");
     records.pop();

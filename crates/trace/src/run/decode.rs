@@ -315,7 +315,7 @@ fn variant<T: Copy>(variants: &[T], index: impl Into<u64>, column: &str) -> Deco
 const ROLES: [Role; 4] = [Role::Follower, Role::PreCandidate, Role::Candidate, Role::Leader];
 const FATES: [Option<Fate>; 4] =
     [None, Some(Fate::Delivered), Some(Fate::Lost), Some(Fate::Pending)];
-const POWERS: [Power; 3] = [Power::Up, Power::Down, Power::Paused];
+const POWERS: [Power; 4] = [Power::Up, Power::Down, Power::Paused, Power::Silent];
 const OUTCOMES: [Outcome; 3] = [Outcome::Ok, Outcome::Failed, Outcome::Unknown];
 const BAND_KINDS: [BandKind; 6] = [
     BandKind::Crash,

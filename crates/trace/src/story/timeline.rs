@@ -31,7 +31,7 @@ impl Server {
             Change::Term(term) => self.term = term,
             Change::Vote(vote) => self.vote = vote,
             Change::Role(role) => self.is_leader = role == Role::Leader,
-            Change::Power(Power::Down) => self.is_leader = false,
+            Change::Power(Power::Down | Power::Silent) => self.is_leader = false,
             Change::LogAppend(ref entry) => {
                 self.log.insert(entry.index, entry.term);
                 self.last_index = entry.index;
