@@ -38,8 +38,8 @@ struct Job {
     run: fn(&mut Year<'_>) -> Result<()>,
 }
 
-/// Each job works on the state that the earlier ones have left. During the recovery and the restore,
-/// the settings of `a` and `b` still list `c` instead of `d`, because only a renewal updates them.
+/// Each job works on the state that the earlier ones have left. Only a renewal updates the settings
+/// of `a` and `b`, so they still list `c` instead of `d` during the recovery and the restore.
 const JOBS: [Job; 11] = [
     Job { name: "set-up", command_count_max: 15, run: |year| year.set_up() },
     Job { name: "a lost disk", command_count_max: 2, run: |year| year.replace_disk("b") },

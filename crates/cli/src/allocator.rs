@@ -1,7 +1,7 @@
 //! The program's allocator.
 //!
-//! It asks for collections, because mimalloc's options either keep the free pages of an idle server,
-//! or return each page at once, which costs page faults.
+//! The program returns free pages explicitly, because mimalloc's options either keep the free pages
+//! of an idle server, or return each page at once, which costs page faults.
 
 /// Uses mimalloc, because a put executes about 12% more CPU instructions with the system allocator.
 /// Tests use a counting allocator.

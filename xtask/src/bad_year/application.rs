@@ -26,7 +26,7 @@ struct Write {
     /// The id of the cluster that acknowledged the write.
     cluster: u64,
     revision: u64,
-    /// Whether a procedure has lost the write, as it announced.
+    /// Whether a recovery or restore has discarded the write, as its guide announces.
     is_lost: bool,
 }
 

@@ -473,7 +473,7 @@ impl State {
 }
 
 /// The redb storage backend. It shares [`Blocks`] with the table, which queries it for the cause of
-/// a redb error.
+/// a redb error. It omits redb's optional file locks, because the data directory has its own lock.
 #[derive(Debug)]
 pub(super) struct Backend(pub(super) std::sync::Arc<Blocks>);
 

@@ -179,7 +179,7 @@ impl Store {
         run().map_err(|error| self.fault(&error))
     }
 
-    /// Closes the database, and returns any failure of the final commit, which redb cannot report.
+    /// Closes the database, and returns any failure of the final commit, which a drop ignores.
     fn close(self) -> Result<(), Damage> {
         let blocks = Arc::clone(&self.blocks);
         drop(self);
