@@ -77,7 +77,7 @@ fn single_survivor_recovers_the_cluster() {
     let output = recover(&nodes[0], &["--yes", "--keep-revisions"]);
     assert_succeeds(&output, &["are lost, even if they were acknowledged", "can miss changes"]);
     let output = recover(&nodes[0], &["--yes", "--keep-revisions", "--cluster-id", "4711"]);
-    assert_succeeds(&output, &["use --cluster-id 0x1267", &nodes[1].peer, &nodes[2].peer]);
+    assert_succeeds(&output, &["with --cluster-id 0x1267", &nodes[1].peer, &nodes[2].peer]);
     let founding_flags = ["--initial-cluster-token", "t", "--initial-cluster", &first];
     nodes[0].start(&[&founding_flags[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);
