@@ -241,6 +241,11 @@ impl Peer {
     #[cfg(test)]
     pub(super) fn abort_connections(&self) {
         self.aborted.notify_waiters();
+        self.close_incoming();
+    }
+
+    /// Closes the connections that the peer has opened.
+    pub(super) fn close_incoming(&self) {
         self.state.lock().incoming.iter().flatten().for_each(|(_, token)| token.cancel());
     }
 

@@ -452,6 +452,13 @@ impl PeerNet {
         self.net.set_peers(peers);
     }
 
+    /// Closes the connections that `peer` has opened, so that it repeats its handshake.
+    pub(crate) fn close_incoming(&self, peer: MemberId) {
+        if let Some(peer) = self.net.peer(peer) {
+            peer.close_incoming();
+        }
+    }
+
     /// Sends a frame to a peer, or queues it if the connection is busy.
     ///
     /// # Errors

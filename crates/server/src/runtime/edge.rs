@@ -313,6 +313,13 @@ impl ServerEdge {
             Event::AdmissionAwaited { silent } => self.log_admission_wait(silent),
             _ => log_event(event),
         }
+        // Only a handshake reveals a second cluster. A peer that has just started may have passed
+        // its handshake before it knew its founding id, and would never repeat it.
+        if let Event::StrangerMet { peer, .. } = event
+            && let Some(peers) = self.peers.get()
+        {
+            peers.close_incoming(*peer);
+        }
         if let Some(tracer) = &self.tracer {
             tracer.on_event(event);
         }

@@ -391,3 +391,14 @@ async fn any_caller_ends_the_backoff() {
     let _caller = TcpStream::connect(at).await.unwrap();
     tokio::time::timeout(TEST_TIME_MAX, b.accept()).await.expect("no further attempt").unwrap();
 }
+
+#[tokio::test]
+async fn peer_repeats_its_handshake_after_its_connections_are_closed() {
+    let (mut a, mut b) = pair();
+    b.connected(A).await;
+    b.send(A, b"first").await;
+    a.wait_for(&frame(B, b"first")).await;
+    a.net.close_incoming(B);
+    b.wait_for(&PeerEvent::Disconnected { peer: A }).await;
+    b.connected(A).await;
+}
