@@ -8,7 +8,7 @@ use crate::kernel;
 /// The errors that a limit of the simulation causes, and their remedies.
 const HINTS: [(&str, &str); 3] = [
     ("global default trace dispatcher", "a subscriber is already set; use `try_init`"),
-    ("only when running on the multi-threaded runtime", "`block_in_place` needs `worker_threads`"),
+    ("cannot call `block_in_place`", "`block_in_place` needs `worker_threads`"),
     ("Address family not supported", "only TCP over IPv4 is simulated; use 0.0.0.0, not [::]"),
 ];
 
