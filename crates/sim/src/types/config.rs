@@ -227,6 +227,9 @@ impl ClusterConfig {
         const MEMORY: &str = "memory-mib";
         if name == MEMORY {
             self.uncapped_sizes.clear();
+        } else if word == "none" {
+            // An unset size has no line in the written plan.
+            self.uncapped_sizes.remove(name);
         } else if self.memory_mib.is_some() {
             let names = Self::SIZES.iter().map(|size| size.name);
             let mut capped = names.take_while(|size| *size != MEMORY);
