@@ -193,8 +193,8 @@ mod tests {
         trace.record(Instant(1_250_000_000), None, "heal", 0, String::new);
         assert_eq!(
             trace.to_string(),
-            "      10      0.000010s s2    deliver      message 10\n\
-             \u{20}     11      0.000011s s3    deliver      message 11\n\
+            "      10      0.000010s s2    deliver         message 10\n\
+             \u{20}     11      0.000011s s3    deliver         message 11\n\
              \u{20}     12      1.250000s world heal\n"
         );
         assert_eq!((trace.lines().count(), trace.count), (3, 13));
