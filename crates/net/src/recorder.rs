@@ -16,7 +16,8 @@
 //! - a record's number is above every number of this name that the node has seen in a token. Such
 //!   a number belongs to an earlier process, which a restarted tracing server does not know.
 //!
-//! Records that are still buffered when the process is killed are lost.
+//! Records that are still buffered when the process is killed are lost. A node sends each record at
+//! once, except under sustained load, when a record waits up to 20 ms for its batch.
 
 pub mod lines;
 mod outbox;

@@ -9,7 +9,7 @@ use tokio::{
     io::{ReadHalf, WriteHalf, split},
     runtime::Handle,
     task::JoinHandle,
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -34,6 +34,14 @@ const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Approximate size of a batch in bytes. A single line can exceed it.
 const BATCH_SIZE_BYTES: usize = 256 << 10;
+
+/// The interval between batches under sustained load. A batch costs two processes several system
+/// calls and wake-ups, far more than a record does.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The idle time that a node can save up. Each [`BATCH_INTERVAL`] of it pays for a batch without
+/// delay, so the records of occasional requests are sent at once.
+const BURST_CREDIT_MAX: Duration = Duration::from_secs(1);
 
 /// The task that sends records. Dropping it stops the task, after a last flush in the background.
 #[derive(Debug)]
@@ -115,7 +123,7 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
         drops.log(outbox);
         // An idle node notices a restart of the tracing server only when it sends again. It then
         // reconnects at once, because other nodes' records wait for its own.
-        tokio::time::sleep_until(next_attempt).await;
+        sleep_until(next_attempt).await;
     }
 }
 
@@ -154,27 +162,55 @@ async fn send_until_error(
     mut link: Link,
     drops: &mut DropLog,
 ) -> io::Result<Infallible> {
+    let mut pacer = Pacer::new(Instant::now());
     loop {
-        send_all(outbox, &mut link).await?;
+        let is_full = send_batch(outbox, &mut link).await?;
         drops.log(outbox);
-        outbox.filled.notified().await;
+        if is_full {
+            continue;
+        }
+        while outbox.buffer().waiting.is_empty() {
+            outbox.filled.notified().await;
+        }
+        if let Some(start) = pacer.admit(Instant::now()) {
+            sleep_until(start).await;
+        }
     }
 }
 
-/// Sends batches until the buffer is empty.
-async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
-    loop {
-        let (lines, own) = batch(&outbox.buffer());
-        if lines.is_empty() {
-            return Ok(());
-        }
-        link.writer.write(&Frame::Records(lines)).await?;
-        match run_step("sending records", link.response_timeout, link.reader.read()).await? {
-            Some(Frame::Taken(acked)) if acked >= own => outbox.buffer().acknowledge(own),
-            Some(Frame::Refused(why)) => return Err(io::Error::other(why)),
-            _ => return Err(io::Error::other("the connection to the tracing server ended")),
-        }
+/// A token bucket that limits the rate of batches that are not full.
+struct Pacer {
+    /// The time at which the bucket is full again.
+    refilled: Instant,
+}
+
+impl Pacer {
+    fn new(now: Instant) -> Self {
+        Self { refilled: now }
     }
+
+    /// Counts a batch. Returns the time until which it must wait, if any.
+    fn admit(&mut self, now: Instant) -> Option<Instant> {
+        self.refilled = self.refilled.max(now) + BATCH_INTERVAL;
+        let delay = (self.refilled - now).saturating_sub(BURST_CREDIT_MAX);
+        (!delay.is_zero()).then(|| now + delay)
+    }
+}
+
+/// Sends the oldest pending records, if any. Returns whether they have filled a batch.
+async fn send_batch(outbox: &Outbox, link: &mut Link) -> io::Result<bool> {
+    let (lines, own) = batch(&outbox.buffer());
+    if lines.is_empty() {
+        return Ok(false);
+    }
+    let is_full = lines.len() >= BATCH_SIZE_BYTES;
+    link.writer.write(&Frame::Records(lines)).await?;
+    match run_step("sending records", link.response_timeout, link.reader.read()).await? {
+        Some(Frame::Taken(acked)) if acked >= own => outbox.buffer().acknowledge(own),
+        Some(Frame::Refused(why)) => return Err(io::Error::other(why)),
+        _ => return Err(io::Error::other("the connection to the tracing server ended")),
+    }
+    Ok(is_full)
 }
 
 /// Encodes the oldest pending records, and returns them with the number of the last one.
@@ -196,7 +232,9 @@ fn batch(buffer: &Buffer) -> (String, u64) {
 
 async fn flush_and_close(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {
     let mut link = connect(outbox, address, tls, RESPONSE_TIMEOUT_MIN).await?;
-    send_all(outbox, &mut link).await?;
+    while !outbox.buffer().waiting.is_empty() {
+        send_batch(outbox, &mut link).await?;
+    }
     link.writer.write(&Frame::Bye).await
 }
 
@@ -213,6 +251,27 @@ impl DropLog {
             tracing::warn!(lost, "dropped trace records because the send buffer is full");
             self.logged = lost;
             self.next = Instant::now() + DROP_LOG_INTERVAL;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sustained_load_delays_a_batch_and_by_at_most_one_interval() {
+        let mut now = Instant::now();
+        let mut pacer = Pacer::new(now);
+        for _ in 0..2 {
+            for _ in 0..50 {
+                assert_eq!(pacer.admit(now), None);
+            }
+            for _ in 0..1000 {
+                assert_eq!(pacer.admit(now), Some(now + BATCH_INTERVAL));
+                now += BATCH_INTERVAL;
+            }
+            now += BURST_CREDIT_MAX * 10;
         }
     }
 }

@@ -15,6 +15,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// Maximum payload size in bytes.
 pub const PAYLOAD_SIZE_BYTES_MAX: usize = 4 << 20;
 
+/// The memory that is reserved for a payload before it arrives: enough for a usual batch.
+const RESERVED_SIZE_BYTES_MAX: usize = 256 << 10;
+
 /// The rejection reason for a node whose name a newer process has taken over. Nodes of all
 /// versions compare it, so the text is part of the protocol.
 pub const REPLACED: &str = "another process has come under this name";
@@ -104,9 +107,9 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         let size = u32::try_from(payload.len()).expect("a payload is at most 4 MiB");
         let checksum = checksum_seeded(self.count, &payload);
         self.count += 1;
-        self.to.write_all(&size.to_le_bytes()).await?;
-        self.to.write_all(&checksum.to_le_bytes()).await?;
-        self.to.write_all(&payload).await?;
+        // Each write would be a packet of its own, and wake the receiver.
+        let bytes = [&size.to_le_bytes()[..], &checksum.to_le_bytes(), &payload].concat();
+        self.to.write_all(&bytes).await?;
         self.to.flush().await
     }
 }
@@ -143,7 +146,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return Err(invalid_data("invalid frame size"));
         }
         // Grow the buffer as data arrives, so that a false size cannot force a large allocation.
-        let mut payload = Vec::new();
+        let mut payload = Vec::with_capacity(size.min(RESERVED_SIZE_BYTES_MAX));
         let limit = u64::try_from(size).unwrap_or(u64::MAX);
         (&mut self.from).take(limit).read_to_end(&mut payload).await?;
         if payload.len() < size {
