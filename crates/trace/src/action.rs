@@ -15,6 +15,8 @@
 //! no `Session`, so `ClientId` takes its place; an entry's kind is a number; and a cluster view is
 //! base64, with one byte per server.
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 
@@ -474,11 +476,11 @@ impl Action {
 
     /// Returns the name and body in log format.
     #[must_use]
-    pub(crate) fn to_parts(&self) -> (String, String) {
+    pub(crate) fn to_parts(&self) -> (Arc<str>, Box<str>) {
         // A variant is written as {"Name":body}.
         let text = serde_json::to_string(self).expect("an action is plain data");
-        let (tag, body) = text[2..text.len() - 1].split_once("\":").expect("a variant has a name");
-        (tag.to_owned(), body.to_owned())
+        let (tag, body) = text[2..text.len() - 1].split_once('"').expect("a variant has a name");
+        (tag.into(), body[1..].into())
     }
 
     /// Parses a name and body from a log. Returns `None` if the name is unknown or the body does

@@ -6,16 +6,22 @@
 //!
 //! Invariant: components are sorted by name, names are unique, and no component is 0.
 
-use std::{fmt, sync::Arc};
+use std::{borrow::Cow, collections::BTreeSet, fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::json::{Text, write_json};
 
 /// A node's name, shared by all clocks that contain it.
 pub type Identity = Arc<str>;
 
 /// A vector clock: the number of known records per node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VectorClock(Vec<(Identity, u64)>);
+pub struct VectorClock {
+    /// The names rarely change from record to record, so clocks share one list.
+    names: Arc<Vec<Identity>>,
+    counts: Vec<u64>,
+}
 
 impl VectorClock {
     /// Creates an empty clock.
@@ -27,33 +33,49 @@ impl VectorClock {
     /// The component for `identity`, or 0 if there is none.
     #[must_use]
     pub fn get(&self, identity: &str) -> u64 {
-        self.place(identity).map_or(0, |place| self.0[place].1)
+        self.place(identity).map_or(0, |place| self.counts[place])
     }
 
     /// Iterates over the components, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, u64)> {
-        self.0.iter().map(|(identity, count)| (identity, *count))
+        self.names.iter().zip(self.counts.iter().copied())
+    }
+
+    /// Iterates over the components that are greater than those of `earlier`.
+    pub fn increased_since<'a>(
+        &'a self,
+        earlier: &'a Self,
+    ) -> impl Iterator<Item = (&'a Identity, u64)> {
+        self.iter().enumerate().filter_map(|(place, (identity, count))| {
+            (count > earlier.get_near(place, identity)).then_some((identity, count))
+        })
     }
 
     /// The number of components.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.counts.len()
     }
 
     /// Whether the clock has no components.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.counts.is_empty()
     }
 
     /// Sets one component. A count of 0 removes it.
     pub fn set(&mut self, identity: &Identity, count: u64) {
         match (self.place(identity), count) {
-            (Ok(place), 0) => drop(self.0.remove(place)),
-            (Ok(place), _) => self.0[place].1 = count,
+            (Ok(place), 0) => {
+                Arc::make_mut(&mut self.names).remove(place);
+                self.counts.remove(place);
+            }
+            (Ok(place), _) => self.counts[place] = count,
             (Err(_), 0) => {}
-            (Err(place), _) => self.0.insert(place, (Arc::clone(identity), count)),
+            (Err(place), _) => {
+                Arc::make_mut(&mut self.names).insert(place, Arc::clone(identity));
+                self.counts.insert(place, count);
+            }
         }
     }
 
@@ -64,20 +86,38 @@ impl VectorClock {
 
     /// Takes the component-wise maximum with `other`.
     pub fn merge(&mut self, other: &Self) {
-        for (identity, count) in &other.0 {
-            if self.get(identity) < *count {
-                self.set(identity, *count);
+        for (place, (identity, count)) in other.iter().enumerate() {
+            if count > self.get_near(place, identity) {
+                self.set(identity, count);
             }
         }
     }
 
-    /// Visits each name, so that it can be replaced with an equal, interned one.
-    pub(crate) fn for_each_name(&mut self, mut exchange: impl FnMut(&mut Identity)) {
-        self.0.iter_mut().for_each(|(identity, _)| exchange(identity));
+    /// Appends the clock as in ShiViz logs: `{"a":1, "b":2}`.
+    pub(crate) fn write(&self, text: &mut Vec<u8>) {
+        text.push(b'{');
+        for (place, (identity, count)) in self.iter().enumerate() {
+            if place > 0 {
+                text.extend_from_slice(b", ");
+            }
+            write_json(text, identity);
+            text.push(b':');
+            write_json(text, &count);
+        }
+        text.push(b'}');
+    }
+
+    /// Like [`Self::get`], without a search if the component is at `place`. The clocks of a trace
+    /// mostly have the same names.
+    fn get_near(&self, place: usize, identity: &Identity) -> u64 {
+        match self.names.get(place) {
+            Some(name) if name == identity => self.counts[place],
+            _ => self.get(identity),
+        }
     }
 
     fn place(&self, identity: &str) -> Result<usize, usize> {
-        self.0.binary_search_by(|(known, _)| known.as_ref().cmp(identity))
+        self.names.binary_search_by(|known| known.as_ref().cmp(identity))
     }
 }
 
@@ -94,23 +134,55 @@ impl FromIterator<(Identity, u64)> for VectorClock {
 /// Formats the clock as in ShiViz logs: `{"a":1, "b":2}`.
 impl fmt::Display for VectorClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("{")?;
-        for (place, (identity, count)) in self.0.iter().enumerate() {
-            let comma = if place == 0 { "" } else { ", " };
-            let name = serde_json::to_string(identity.as_ref()).map_err(|_| fmt::Error)?;
-            write!(f, "{comma}{name}:{count}")?;
-        }
-        f.write_str("}")
+        let mut text = Vec::new();
+        self.write(&mut text);
+        f.write_str(&String::from_utf8_lossy(&text))
     }
 }
 
 impl Serialize for VectorClock {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(identity, count)| (identity.as_ref(), count)))
+        serializer.collect_map(self.iter())
     }
 }
 
 impl<'de> Deserialize<'de> for VectorClock {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Components::deserialize(deserializer)?.into_clock())
+    }
+}
+
+/// A parsed clock that borrows its names from the input. It has the invariant of a clock.
+pub(crate) struct Components<'a>(Vec<(Cow<'a, str>, u64)>);
+
+impl<'a> Components<'a> {
+    /// Sorts the components. Returns a duplicate name as the error.
+    pub(crate) fn new(mut components: Vec<(Cow<'a, str>, u64)>) -> Result<Self, Identity> {
+        if !components.is_sorted_by(|a, b| a.0 < b.0) {
+            components.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+            if let Some(pair) = components.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+                return Err(pair[0].0.as_ref().into());
+            }
+        }
+        components.retain(|(_, count)| *count != 0);
+        Ok(Self(components))
+    }
+
+    /// Creates a clock with its own copies of the names.
+    pub(crate) fn into_clock(self) -> VectorClock {
+        self.with_names(Arc::new(self.names().map(Identity::from).collect()))
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_ref())
+    }
+
+    fn with_names(&self, names: Arc<Vec<Identity>>) -> VectorClock {
+        VectorClock { names, counts: self.0.iter().map(|(_, count)| *count).collect() }
+    }
+}
+
+impl<'de: 'a, 'a> Deserialize<'de> for Components<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(ClockVisitor)
     }
@@ -119,39 +191,56 @@ impl<'de> Deserialize<'de> for VectorClock {
 struct ClockVisitor;
 
 impl<'de> de::Visitor<'de> for ClockVisitor {
-    type Value = VectorClock;
+    type Value = Components<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a vector clock: an object that maps node names to counts")
     }
 
-    fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<VectorClock, A::Error> {
-        let mut components = Vec::new();
-        while let Some((identity, count)) = map.next_entry::<String, u64>()? {
+    fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut components = Vec::with_capacity(CLOCK_NODES_USUAL);
+        while let Some((Text(identity), count)) = map.next_entry()? {
             if CLOCK_NODES_MAX == components.len() {
                 return Err(de::Error::custom(format_args!(
                     "a clock may have at most {CLOCK_NODES_MAX} nodes"
                 )));
             }
-            components.push((Identity::from(identity), count));
+            components.push((identity, count));
         }
-        from_components(components).map_err(|name| {
+        Components::new(components).map_err(|name| {
             de::Error::custom(format_args!("{name:?} appears twice in one vector clock"))
         })
     }
 }
 
-/// Sorts parsed components into a clock. Returns a duplicate name as the error.
-pub(crate) fn from_components(
-    mut components: Vec<(Identity, u64)>,
-) -> Result<VectorClock, Identity> {
-    components.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    if let Some(pair) = components.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        return Err(Arc::clone(&pair[0].0));
-    }
-    components.retain(|(_, count)| *count != 0);
-    Ok(VectorClock(components))
+/// Interns the names and tags of parsed records, so that each record does not hold its own copies.
+#[derive(Default)]
+pub(crate) struct Interner {
+    names: BTreeSet<Arc<str>>,
+    /// The names of the previous clock.
+    clock_names: Arc<Vec<Identity>>,
 }
+
+impl Interner {
+    pub(crate) fn name(&mut self, name: &str) -> Arc<str> {
+        if let Some(known) = self.names.get(name) {
+            return Arc::clone(known);
+        }
+        let name = Arc::from(name);
+        self.names.insert(Arc::clone(&name));
+        name
+    }
+
+    pub(crate) fn clock(&mut self, components: &Components<'_>) -> VectorClock {
+        if !components.names().eq(self.clock_names.iter().map(|name| &**name)) {
+            self.clock_names = Arc::new(components.names().map(|name| self.name(name)).collect());
+        }
+        components.with_names(Arc::clone(&self.clock_names))
+    }
+}
+
+/// The number of nodes in the clocks of a small cluster with its clients.
+const CLOCK_NODES_USUAL: usize = 8;
 
 /// The maximum number of nodes in a clock. The viewer could not display more, and the limit bounds
 /// the cost of hostile input.

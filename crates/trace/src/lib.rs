@@ -14,6 +14,7 @@ pub mod action;
 pub mod clock;
 pub mod convert;
 mod history;
+mod json;
 pub mod perfetto;
 pub mod record;
 pub mod rules;

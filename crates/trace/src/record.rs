@@ -2,12 +2,13 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use crate::{
     action::Action,
-    clock::{Identity, VectorClock},
+    clock::{Components, Identity, Interner, VectorClock},
+    json::{into_string, write_json},
 };
 
 /// One recorded action of a node.
@@ -49,8 +50,8 @@ pub struct LogError {
     pub(crate) what: String,
 }
 
-/// A line of `trace_output.log`, with the field order of KVRaft (Go).
-#[derive(Serialize, Deserialize)]
+/// A line of `trace_output.log`.
+#[derive(Deserialize)]
 struct JsonRecord<'a> {
     #[serde(rename = "TracerIdentity", borrow)]
     identity: Cow<'a, str>,
@@ -60,8 +61,8 @@ struct JsonRecord<'a> {
     tag: Cow<'a, str>,
     #[serde(rename = "Body", borrow)]
     body: &'a RawValue,
-    #[serde(rename = "VectorClock")]
-    clock: VectorClock,
+    #[serde(rename = "VectorClock", borrow)]
+    clock: Components<'a>,
 }
 
 impl Record {
@@ -83,37 +84,55 @@ impl Record {
         Action::from_parts(&self.tag, &self.body)
     }
 
-    /// Formats the record as a line of `trace_output.log`, without the newline.
-    ///
-    /// # Panics
-    /// If the body is not a JSON value, which [`Record`] forbids.
-    #[must_use]
-    pub fn to_json(&self) -> String {
-        let body = serde_json::from_str(&self.body).expect("a body is a JSON value");
-        let line = JsonRecord {
-            identity: self.identity.as_ref().into(),
-            trace_id: self.trace_id,
-            tag: self.tag.as_ref().into(),
-            body,
-            clock: self.clock.clone(),
-        };
-        serde_json::to_string(&line).expect("a record is plain data")
+    /// Appends the record as a line of `trace_output.log`, with the field order of KVRaft (Go).
+    pub fn write_json_line(&self, text: &mut Vec<u8>) {
+        // Serde could copy the body only by parsing it again.
+        text.extend_from_slice(br#"{"TracerIdentity":"#);
+        write_json(text, &self.identity);
+        text.extend_from_slice(br#","TraceID":"#);
+        write_json(text, &self.trace_id);
+        text.extend_from_slice(br#","Tag":"#);
+        write_json(text, &self.tag);
+        text.extend_from_slice(br#","Body":"#);
+        text.extend_from_slice(self.body.as_bytes());
+        text.extend_from_slice(br#","VectorClock":"#);
+        write_json(text, &self.clock);
+        text.extend_from_slice(b"}\n");
     }
 
-    /// Reads one line of `trace_output.log`.
+    /// Formats the record as a line of `trace_output.log`, without the newline.
+    #[must_use]
+    pub fn to_json(&self) -> String {
+        let mut text = Vec::new();
+        self.write_json_line(&mut text);
+        text.pop();
+        into_string(text)
+    }
+
+    /// Parses lines of `trace_output.log`, each of which must be a record.
     ///
     /// # Errors
-    /// [`LogError`] if the line is malformed.
-    pub fn from_json(text: &str, line: u64) -> Result<Self, LogError> {
+    /// [`LogError`] for the first malformed line.
+    pub fn from_json_lines(text: &str) -> Result<Vec<Self>, LogError> {
+        let mut interner = Interner::default();
+        let lines = (1..).zip(text.lines());
+        lines.map(|(number, line)| Self::from_json(line, number, &mut interner)).collect()
+    }
+
+    fn from_json(text: &str, line: u64, interner: &mut Interner) -> Result<Self, LogError> {
         let read: Result<JsonRecord<'_>, _> = serde_json::from_str(text);
         let JsonRecord { identity, trace_id, tag, body, clock } = read.map_err(|error| {
             let text = error.to_string();
             let what = text.split(" at line ").next().unwrap_or(&text).to_owned();
             LogError { line, column: error.column().max(1) as u64, what }
         })?;
-        let body = one_line(body.get());
-        let identity = Identity::from(identity.as_ref());
-        Ok(Self { identity, trace_id, tag: tag.as_ref().into(), body, clock })
+        Ok(Self {
+            identity: interner.name(&identity),
+            trace_id,
+            tag: interner.name(&tag),
+            body: one_line(body.get()),
+            clock: interner.clock(&clock),
+        })
     }
 }
 
@@ -123,7 +142,7 @@ const HOST_COUNT_MAX: usize = 1 << 16;
 /// Replaces the line breaks of pretty-printed JSON with spaces. This is safe because JSON strings
 /// cannot contain unescaped line breaks.
 pub(crate) fn one_line(body: &str) -> Box<str> {
-    match body.contains(['\n', '\r']) {
+    match body.contains('\n') || body.contains('\r') {
         true => body.replace(['\n', '\r'], " ").into(),
         false => body.into(),
     }
@@ -154,7 +173,6 @@ impl Log {
         };
         for log in &mut logs {
             log.check_hosts()?;
-            log.intern_names();
             log.sort_each_host();
         }
         Ok(logs)
@@ -211,13 +229,14 @@ impl Log {
 
     fn read_json_lines(text: &str) -> Result<Self, LogError> {
         let mut log = Self::default();
+        let mut interner = Interner::default();
         for (number, line) in (1..).zip(text.split_inclusive('\n')) {
             let whole = line.ends_with('\n');
             let line = line.trim_ascii();
             if line.is_empty() {
                 continue;
             }
-            match Record::from_json(line, number) {
+            match Record::from_json(line, number, &mut interner) {
                 Ok(record) => log.push(record, number),
                 Err(_) if !whole && !log.records.is_empty() => log.cut_short = true,
                 Err(error) => return Err(error),
@@ -243,20 +262,6 @@ impl Log {
     #[must_use]
     pub fn to_json_lines(&self) -> String {
         self.records.iter().map(|record| record.to_json() + "\n").collect()
-    }
-
-    /// Interns names, so that each clock does not hold its own copies.
-    fn intern_names(&mut self) {
-        let mut names = std::collections::BTreeSet::<Arc<str>>::new();
-        let mut share = |name: &mut Arc<str>| match names.get(name) {
-            Some(known) => *name = Arc::clone(known),
-            None => drop(names.insert(Arc::clone(name))),
-        };
-        for record in &mut self.records {
-            share(&mut record.identity);
-            share(&mut record.tag);
-            record.clock.for_each_name(&mut share);
-        }
     }
 }
 

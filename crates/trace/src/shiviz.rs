@@ -10,7 +10,7 @@ mod live;
 mod read;
 mod renumber;
 
-use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 pub use self::live::LiveLog;
 pub(crate) use self::read::read;
@@ -18,6 +18,7 @@ use self::renumber::Renumberer;
 use crate::{
     clock::{Identity, VectorClock},
     history::{Cycle, History},
+    json::{into_string, write_json},
     record::{Log, Record},
 };
 
@@ -29,23 +30,38 @@ pub const HEADER: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
 pub const WINDOW_EVENTS_MAX: usize = 5_000;
 
 /// Writes one record in ShiViz format, including both newlines.
-fn write_record(text: &mut String, host: &str, clock: &VectorClock, record: &Record) {
+fn write_record(text: &mut Vec<u8>, host: &str, clock: &VectorClock, record: &Record) {
     let Record { trace_id, tag, body, .. } = record;
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "{host} {clock}");
-    let event = match tag.as_ref() {
-        FOREIGN => foreign_text(body),
-        tag => format!("{trace_id} {tag} {body}"),
-    };
-    for character in event.chars() {
+    text.extend_from_slice(host.as_bytes());
+    text.push(b' ');
+    clock.write(text);
+    text.push(b'\n');
+    if **tag == *FOREIGN {
+        write_escaped(text, &foreign_text(body));
+    } else {
+        write_json(text, trace_id);
+        text.push(b' ');
+        write_escaped(text, tag);
+        text.push(b' ');
+        write_escaped(text, body);
+    }
+    text.push(b'\n');
+}
+
+/// Writes a part of an event's line.
+fn write_escaped(text: &mut Vec<u8>, part: &str) {
+    // These two searches examine many bytes at once, and most records end here.
+    if part.is_ascii() && !part.contains('\u{7f}') {
+        return text.extend_from_slice(part.as_bytes());
+    }
+    for character in part.chars() {
         if needs_escape(character) {
             // Such a character can only be in a JSON string, where the escape means the same.
-            let _ = write!(text, "\\u{:04x}", u32::from(character));
+            text.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes());
         } else {
-            text.push(character);
+            text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
     }
-    text.push('\n');
 }
 
 /// Whether JSON allows the character in a string, although it would end or reorder the line.
@@ -58,11 +74,11 @@ fn needs_escape(character: char) -> bool {
 /// Formats the whole log with unchanged clocks, as in `shiviz_output.log`.
 #[must_use]
 pub fn write_log(log: &Log) -> String {
-    let mut text = format!("{HEADER}\n\n");
+    let mut text = format!("{HEADER}\n\n").into_bytes();
     for record in &log.records {
         write_record(&mut text, &record.identity, &record.clock, record);
     }
-    text
+    into_string(text)
 }
 
 /// Splits the log into windows that ShiViz accepts.
@@ -135,7 +151,7 @@ fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> St
         let host = history.host(identity).expect("new clocks name only hosts with records");
         Arc::clone(&hosts[usize::from(host)])
     };
-    let mut text = format!("{HEADER}\n\n");
+    let mut text = format!("{HEADER}\n\n").into_bytes();
     for place in window {
         let record = &history.log().records[*place as usize];
         let previous = previous_clocks.insert(&record.identity, &record.clock);
@@ -143,7 +159,7 @@ fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> St
         let clock = clock.iter().map(|(identity, count)| (name(identity), count));
         write_record(&mut text, &name(&record.identity), &clock.collect(), record);
     }
-    text
+    into_string(text)
 }
 
 /// The tag of an event in a foreign format. Its body holds the original text.

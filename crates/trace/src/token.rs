@@ -7,12 +7,10 @@
 //! Decoding accepts untrusted input: it never panics, and allocations are bounded by the input
 //! size.
 
-use std::sync::Arc;
-
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use crate::clock::{
-    CLOCK_NODES_MAX, IDENTITY_SIZE_BYTES_MAX, Identity, VectorClock, from_components,
+    CLOCK_NODES_MAX, Components, IDENTITY_SIZE_BYTES_MAX, Identity, VectorClock,
 };
 
 /// The context for continuing a trace on another node.
@@ -88,7 +86,7 @@ impl Token {
     /// [`TokenError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, TokenError> {
         let mut input = Input(bytes);
-        let sender = input.text("the sender's name")?;
+        let sender = input.text("the sender's name")?.into();
         let trace_id = input.number("the trace's id")?;
         let count = input.map_header("the clock")?;
         if count > CLOCK_NODES_MAX {
@@ -96,12 +94,13 @@ impl Token {
         }
         let mut components = Vec::new();
         for _ in 0..count {
-            components.push((input.text("a node's name")?, input.number("a clock component")?));
+            let name = input.text("a node's name")?;
+            components.push((name.into(), input.number("a clock component")?));
         }
         if !input.0.is_empty() {
             return Err(TokenError::Trailing(input.0.len()));
         }
-        let clock = from_components(components).map_err(TokenError::Twice)?;
+        let clock = Components::new(components).map_err(TokenError::Twice)?.into_clock();
         Ok(Self { sender, trace_id, clock })
     }
 
@@ -181,7 +180,7 @@ impl<'a> Input<'a> {
         Ok(usize::try_from(self.big_endian(bytes, what)?).unwrap_or(usize::MAX))
     }
 
-    fn text(&mut self, what: &'static str) -> Result<Identity, TokenError> {
+    fn text(&mut self, what: &'static str) -> Result<&'a str, TokenError> {
         let size = match self.byte(what)? {
             short @ 0xa0..=0xbf => usize::from(short & 0x1f),
             0xd9 => self.size(1, what)?,
@@ -191,8 +190,7 @@ impl<'a> Input<'a> {
         if size == 0 || size > IDENTITY_SIZE_BYTES_MAX {
             return Err(TokenError::Name);
         }
-        let text = std::str::from_utf8(self.take(size, what)?).map_err(|_| TokenError::Name)?;
-        Ok(Arc::from(text))
+        std::str::from_utf8(self.take(size, what)?).map_err(|_| TokenError::Name)
     }
 
     fn map_header(&mut self, what: &'static str) -> Result<usize, TokenError> {

@@ -93,8 +93,8 @@ impl Tracer {
         Record {
             identity: Arc::clone(&self.identity),
             trace_id,
-            tag: tag.into(),
-            body: body.into(),
+            tag,
+            body,
             clock: self.clock.clone(),
         }
     }

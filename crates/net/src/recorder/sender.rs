@@ -215,19 +215,19 @@ async fn send_batch(outbox: &Outbox, link: &mut Link) -> io::Result<bool> {
 
 /// Encodes the oldest pending records, and returns them with the number of the last one.
 fn batch(buffer: &Buffer) -> (String, u64) {
-    let mut lines = String::new();
+    let mut lines = Vec::with_capacity(buffer.waiting_size_bytes().min(BATCH_SIZE_BYTES));
     let mut own = 0;
     for record in &buffer.waiting {
-        let line = record.to_json();
-        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "a record must fit into half a frame");
-        lines.push_str(&line);
-        lines.push('\n');
+        let start = lines.len();
+        record.write_json_line(&mut lines);
+        let size_bytes = lines.len() - start;
+        assert!(size_bytes <= PAYLOAD_SIZE_BYTES_MAX / 2, "a record must fit into half a frame");
         own = record.own();
         if lines.len() >= BATCH_SIZE_BYTES {
             break;
         }
     }
-    (lines, own)
+    (String::from_utf8(lines).expect("JSON is UTF-8"), own)
 }
 
 async fn flush_and_close(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {

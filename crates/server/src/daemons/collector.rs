@@ -241,7 +241,8 @@ async fn receive_records(
             Frame::Bye => return Ok(()),
             _ => return Err(invalid_data("unexpected frame type")),
         };
-        let parsed = parse_records(&lines);
+        let parsed =
+            Record::from_json_lines(&lines).map_err(|error| invalid_data(&error.to_string()));
         // Reserve queue space first, so that accepted records always reach the writer, in order.
         let permit =
             files.reserve().await.map_err(|_| io::Error::other("the trace files are closed"))?;
@@ -260,12 +261,6 @@ async fn receive_records(
         }
     }
     Ok(())
-}
-
-/// Parses exactly one record per line.
-fn parse_records(lines: &str) -> io::Result<Vec<Record>> {
-    let records = (1..).zip(lines.lines()).map(|(number, line)| Record::from_json(line, number));
-    records.collect::<Result<_, _>>().map_err(|error| invalid_data(&error.to_string()))
 }
 
 /// Reads the node's identity from its `Hello` frame.

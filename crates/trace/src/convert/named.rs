@@ -1,6 +1,6 @@
 //! Maps the events of a run to trace actions.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     action::{
@@ -26,7 +26,7 @@ impl<'a> ActionMapper<'a> {
     /// Returns an event's action name and body. Must be called in event order.
     ///
     /// `token` is the token that the event's message carried.
-    pub(super) fn name(&mut self, event: &Event, token: Option<String>) -> (String, String) {
+    pub(super) fn name(&mut self, event: &Event, token: Option<String>) -> (Arc<str>, Box<str>) {
         self.apply_changes(event.at);
         let sent = event.cause.map(|cause| &self.run.events[cause.0 as usize]);
         // A receive event has no fields of its own, so use those of its send event.
@@ -42,7 +42,7 @@ impl<'a> ActionMapper<'a> {
         };
         match action {
             Some(action) => action.to_parts(),
-            None => (tag_of(event, is_message, is_sent), body_of(shown)),
+            None => (tag_of(event, is_message, is_sent).into(), body_of(shown).into()),
         }
     }
 

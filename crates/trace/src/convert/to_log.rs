@@ -76,7 +76,7 @@ impl Converter<'_> {
         let (tag, body) = self.names.name(event, token.map(Token::to_base64));
         let clock = tracer.tick();
         let identity = Arc::clone(tracer.identity());
-        self.records.push(Record { identity, trace_id, tag: tag.into(), body: body.into(), clock });
+        self.records.push(Record { identity, trace_id, tag, body, clock });
         if event.fate.is_some() {
             let (token, record) = tracer.generate_token(trace_id);
             self.records.push(record);

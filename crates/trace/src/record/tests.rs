@@ -9,13 +9,21 @@ const LINE: &str = r#"{"TracerIdentity":"server1","TraceID":8421746193027290841,
 /// A line round-trips byte for byte, even with an id that JavaScript cannot represent.
 #[test]
 fn json_lines_round_trip() {
-    let record = Record::from_json(LINE, 1).unwrap();
+    let record = Record::from_json_lines(LINE).unwrap().remove(0);
     assert_eq!(record.trace_id, 8_421_746_193_027_290_841);
     assert_eq!(record.action(), Some(Action::ServerStart { server_id: 1, cluster_id: None }));
     assert_eq!(record.own(), 2);
     assert_eq!(record.to_json(), LINE);
     let most = LINE.replace("8421746193027290841", &(1_u64 << 63).to_string());
-    assert_eq!(Record::from_json(&most, 1).unwrap().to_json(), most);
+    assert_eq!(Record::from_json_lines(&most).unwrap()[0].to_json(), most);
+}
+
+#[test]
+fn names_with_escapes_and_unsorted_clocks_are_parsed() {
+    let line = |clock: &str| LINE.replace("{\"server1\":2}", clock).replace("server1", r#"a\"b"#);
+    let text = [r#"{"z":1,"server1":2,"y":0}"#, r#"{"server1":3,"x":1}"#].map(line).join("\n");
+    let written: Vec<_> = Record::from_json_lines(&text).unwrap().iter().map(Record::to_json).collect();
+    assert_eq!(written, [r#"{"server1":2,"z":1}"#, r#"{"server1":3,"x":1}"#].map(line));
 }
 
 /// Errors report the line and column. The last line may be truncated.

@@ -86,8 +86,8 @@ impl Scenario {
         let is_lost = |record: &&mut Record| record.identity == who && old.get(&who) < record.own();
         for record in self.records.iter_mut().filter(is_lost) {
             clock.tick(&who);
-            record.tag = tag.as_str().into();
-            record.body = body.as_str().into();
+            record.tag = tag.clone();
+            record.body = body.clone();
             record.clock = clock.clone();
         }
         self.nodes[node] = Tracer::resume(who, clock);

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     action::{Action, INCOMPLETE_TAG},
     clock::{CLOCK_NODES_MAX, Identity, VectorClock, is_identity},
+    json::into_string,
     record::Record,
     tracer::Tracer,
 };
@@ -44,7 +45,7 @@ pub struct LiveLog {
     tick_count: u64,
     arrival_count: u64,
     waiting_size_bytes: usize,
-    text: String,
+    text: Vec<u8>,
 }
 
 #[derive(Debug, Default)]
@@ -80,7 +81,7 @@ impl LiveLog {
             tick_count: 0,
             arrival_count: 0,
             waiting_size_bytes: 0,
-            text: String::new(),
+            text: Vec::new(),
         }
     }
 
@@ -88,7 +89,9 @@ impl LiveLog {
     pub fn push(&mut self, record: Record) {
         let number = record.own();
         let identity = Arc::clone(&record.identity);
-        let received = self.hosts.entry(Arc::clone(&identity)).or_default().received;
+        let host = self.hosts.entry(Arc::clone(&identity)).or_default();
+        let received = host.received;
+        let is_blocked = !host.waiting.is_empty();
         if number <= received {
             return;
         }
@@ -99,7 +102,10 @@ impl LiveLog {
         if !(self.omits_tokens && record.is_token()) {
             self.enqueue(record);
         }
-        self.write_ready();
+        // A record behind a waiting one is not ready, and neither is any of its effects.
+        if !is_blocked {
+            self.write_ready();
+        }
         while self.waiting_size_bytes > WAITING_SIZE_BYTES_MAX {
             self.expire_oldest();
         }
@@ -122,7 +128,7 @@ impl LiveLog {
 
     /// Returns the whole records that were written since the last call.
     pub fn take_text(&mut self) -> String {
-        std::mem::take(&mut self.text)
+        into_string(std::mem::take(&mut self.text))
     }
 
     fn host_mut(&mut self, identity: &str) -> &mut Host {
@@ -171,10 +177,19 @@ impl LiveLog {
 
     fn write_ready(&mut self) {
         loop {
-            let ready = self.heads().filter(|head| self.missing_cause(&head.record).is_none());
+            let ready = self.heads().filter(|head| self.is_ready(head));
             let Some(first) = ready.min_by_key(|head| head.arrival) else { return };
-            self.write_head(&Arc::clone(&first.record.identity));
+            let identity = Arc::clone(&first.record.identity);
+            // Continue with this host, which is cheaper than examining all hosts for each record.
+            self.write_head(&identity);
+            while self.hosts[&identity].waiting.front().is_some_and(|head| self.is_ready(head)) {
+                self.write_head(&identity);
+            }
         }
+    }
+
+    fn is_ready(&self, head: &Waiting) -> bool {
+        self.missing_cause(&head.record).is_none()
     }
 
     fn write_head(&mut self, identity: &str) {

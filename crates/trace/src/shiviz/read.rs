@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{FOREIGN, HEADER};
 use crate::{
-    clock::{Identity, VectorClock},
+    clock::{Components, Identity, Interner, VectorClock},
     record::{Log, LogError, Record, one_line},
 };
 
@@ -91,7 +91,7 @@ fn read_header(header: Line<'_>) -> Result<bool, LogError> {
 
 /// Detects the order in a log without a header.
 fn is_message_first(lines: &[Line<'_>]) -> bool {
-    let is_host = |line: &Line<'_>| matches!(read_host(*line), Ok(Some(_)));
+    let is_host = |line: &Line<'_>| is_host_line(*line);
     let is_content = |line: &&Line<'_>| !is_padding(line.text) && !is_label(line.text);
     let first = lines.iter().find(is_content);
     let last = lines.iter().rfind(is_content);
@@ -113,14 +113,18 @@ fn is_label(text: &str) -> bool {
     text.starts_with("=== ") && text.trim_end().ends_with(" ===")
 }
 
+fn is_host_line(line: Line<'_>) -> bool {
+    matches!(read_host(line, &mut Interner::default()), Ok(Some(_)))
+}
+
 /// Parses a host's line. Returns `None` for a line of a message.
-fn read_host(line: Line<'_>) -> Result<Option<HostLine>, LogError> {
+fn read_host(line: Line<'_>, interner: &mut Interner) -> Result<Option<HostLine>, LogError> {
     let Some(space) = line.text.find(" {") else { return Ok(None) };
     let (head, clock_text) = line.text.split_at(space);
     let head = head.trim();
     let last_word = head.rsplit(' ').next().unwrap_or(head);
-    let clock: VectorClock = match serde_json::from_str(clock_text) {
-        Ok(clock) => clock,
+    let clock = match serde_json::from_str::<Components<'_>>(clock_text) {
+        Ok(components) => interner.clock(&components),
         // A message can contain braces, but only a clock repeats the word before them as a key.
         Err(error) if has_key(clock_text, last_word) => {
             let text = error.to_string();
@@ -137,7 +141,7 @@ fn read_host(line: Line<'_>) -> Result<Option<HostLine>, LogError> {
     let own = clock.iter().map(|(name, _)| name).filter(is_own).max_by_key(|name| name.len());
     let identity = match own {
         Some(name) => Arc::clone(name),
-        None if head == last_word && !head.is_empty() && !clock.is_empty() => head.into(),
+        None if head == last_word && !head.is_empty() && !clock.is_empty() => interner.name(head),
         None => return Ok(None),
     };
     Ok(Some(HostLine { number: line.number, identity, clock }))
@@ -163,6 +167,7 @@ struct Reader<'a> {
     /// The section and execution of each host's last record.
     positions: BTreeMap<Identity, (usize, usize)>,
     executions: BTreeMap<usize, Log>,
+    interner: Interner,
 }
 
 impl<'a> Reader<'a> {
@@ -173,7 +178,7 @@ impl<'a> Reader<'a> {
         }
         // A message's first line can look like a host's line.
         let is_message = follows_host || (self.is_message_first && self.message.is_empty());
-        let host = if is_message { None } else { read_host(line)? };
+        let host = if is_message { None } else { read_host(line, &mut self.interner)? };
         match host {
             None => self.message.push(line),
             Some(host) if self.is_message_first => {
@@ -191,7 +196,7 @@ impl<'a> Reader<'a> {
     /// Whether the unterminated last line may be the beginning of a host's line.
     fn is_cut_host_line(&self, line: Line<'_>) -> bool {
         let follows_host = self.host.is_some() && self.message.is_empty();
-        !follows_host && !line.text.trim().is_empty() && !matches!(read_host(line), Ok(Some(_)))
+        !follows_host && !line.text.trim().is_empty() && !is_host_line(line)
     }
 
     /// Returns whether `text` is the label of an execution.
@@ -217,7 +222,7 @@ impl<'a> Reader<'a> {
         lines.retain(|line| !line.text.trim().is_empty());
         let start = lines.first().map_or(number, |line| line.number.min(number));
         let texts: Vec<_> = lines.iter().map(|line| line.text).collect();
-        let (trace_id, tag, body) = read_message(&texts.join(" "));
+        let (trace_id, tag, body) = read_message(&texts.join(" "), &mut self.interner);
         let execution = self.execution_of(&identity);
         let record = Record { identity, trace_id, tag, body, clock };
         self.executions.entry(execution).or_default().push(record, start);
@@ -252,15 +257,15 @@ impl<'a> Reader<'a> {
 }
 
 /// Parses KVRaft's message format, `id Tag {…}`. Any other text is kept unchanged.
-fn read_message(text: &str) -> (u64, Arc<str>, Box<str>) {
+fn read_message(text: &str, interner: &mut Interner) -> (u64, Arc<str>, Box<str>) {
     let mut parts = text.splitn(3, ' ');
     let parts = (parts.next(), parts.next(), parts.next());
     if let (Some(id), Some(tag), Some(body)) = parts
         && let Ok(id) = id.parse()
         && serde_json::from_str::<&serde_json::value::RawValue>(body).is_ok()
     {
-        return (id, tag.into(), one_line(body.trim()));
+        return (id, interner.name(tag), one_line(body.trim()));
     }
     let body = serde_json::json!({ "Text": text }).to_string();
-    (0, FOREIGN.into(), body.into())
+    (0, interner.name(FOREIGN), body.into())
 }

@@ -48,7 +48,8 @@ impl Renumberer {
         clock.tick(&record.identity);
         for (host, number) in new_causes(record, previous) {
             let Some(cause) = self.find(host, number) else { continue };
-            let added_count = cause.iter().filter(|(name, _)| clock.get(name) == 0).count();
+            let increased = cause.increased_since(&clock);
+            let added_count = increased.filter(|(name, _)| clock.get(name) == 0).count();
             if clock.len() + added_count <= CLOCK_NODES_MAX {
                 clock.merge(cause);
             }
@@ -86,8 +87,7 @@ pub(super) fn new_causes<'a>(
     record: &'a Record,
     previous: &'a VectorClock,
 ) -> impl Iterator<Item = (&'a Identity, u64)> {
-    let others = record.clock.iter().filter(|(host, _)| **host != record.identity);
-    others.filter(|(host, number)| *number > previous.get(host))
+    record.clock.increased_since(previous).filter(|(host, _)| **host != record.identity)
 }
 
 /// The approximate memory for one retained clock.

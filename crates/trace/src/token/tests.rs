@@ -1,5 +1,7 @@
 //! Tests that GoVector's tokens are accepted, and malformed ones rejected.
 
+use std::sync::Arc;
+
 use super::*;
 
 /// The first token in the example of KVRaft (Go).

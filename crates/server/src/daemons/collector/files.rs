@@ -16,6 +16,9 @@ use super::{CollectorError, nodes::Batch};
 /// half of that. It is also the length of a tick of [`LiveLog`].
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The size of a file's buffer, which holds about 400 records.
+const BUFFER_SIZE_BYTES: usize = 128 << 10;
+
 /// Renames the traces of an earlier run from `NAME.log` to `NAME.old-N.log`. All get the same
 /// number, the lowest that is free. Devices, pipes and empty files stay.
 pub(super) fn keep_earlier_traces(paths: [&Path; 2]) -> Result<(), CollectorError> {
@@ -57,13 +60,13 @@ impl Output {
         let failed = |error| CollectorError::File { path: path.clone(), error };
         let mut file = kvraft_input::create_private(&path).map_err(failed)?;
         file.write_all(header.as_bytes()).map_err(failed)?;
-        Ok(Self { path, file: BufWriter::new(file) })
+        Ok(Self { path, file: BufWriter::with_capacity(BUFFER_SIZE_BYTES, file) })
     }
 
     /// Writes whole records. The buffer is flushed only between calls, so the file of a killed
     /// tracing server ends with a whole record.
-    fn write(&mut self, text: &str) -> Result<(), CollectorError> {
-        self.file.write_all(text.as_bytes()).map_err(|error| self.failed(error))
+    fn write(&mut self, text: impl AsRef<[u8]>) -> Result<(), CollectorError> {
+        self.file.write_all(text.as_ref()).map_err(|error| self.failed(error))
     }
 
     fn flush(&mut self) -> Result<(), CollectorError> {
@@ -85,12 +88,13 @@ pub(super) async fn write_records(
     let mut ticks = tokio::time::interval(FLUSH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut count = 0;
+    let mut line = Vec::new();
     loop {
         let batch = tokio::select! {
             batch = batches.recv() => batch,
             _ = ticks.tick() => {
                 live.tick();
-                shiviz.write(&live.take_text())?;
+                shiviz.write(live.take_text())?;
                 json.flush()?;
                 shiviz.flush()?;
                 continue;
@@ -98,15 +102,17 @@ pub(super) async fn write_records(
         };
         let Some(batch) = batch else {
             live.finish();
-            shiviz.write(&live.take_text())?;
+            shiviz.write(live.take_text())?;
             json.flush()?;
             shiviz.flush()?;
             return Ok(count);
         };
         for record in batch {
-            json.write(&(record.to_json() + "\n"))?;
+            line.clear();
+            record.write_json_line(&mut line);
+            json.write(&line)?;
             live.push(record);
-            shiviz.write(&live.take_text())?;
+            shiviz.write(live.take_text())?;
             count += 1;
         }
     }

@@ -1,6 +1,6 @@
 //! The tracing server's state for each node.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{collections::BTreeMap, io, iter, sync::Arc};
 
 use kvraft_net::recorder::{
     skip_numbers,
@@ -140,7 +140,10 @@ impl Nodes {
     }
 
     fn update_known_numbers(&mut self, batch: &[Record]) {
-        for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
+        let empty = VectorClock::new();
+        let clocks = batch.iter().map(|record| &record.clock);
+        let steps = clocks.clone().zip(iter::once(&empty).chain(clocks));
+        for (identity, count) in steps.flat_map(|(clock, last)| clock.increased_since(last)) {
             let has_room = self.known_numbers.len() < CLOCK_NODES_MAX;
             if let Some(known) = self.known_numbers.get_mut(identity) {
                 *known = count.max(*known);
