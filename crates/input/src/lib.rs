@@ -11,7 +11,7 @@ mod private;
 
 use std::{
     fs::File,
-    io::{self, BufRead, ErrorKind, Read},
+    io::{self, BufRead, Cursor, ErrorKind, Read, Take},
     path::Path,
 };
 
@@ -54,14 +54,28 @@ impl Limit {
     /// # Errors
     /// The file cannot be read, or exceeds the limit.
     pub fn read_file(self, path: &Path) -> io::Result<Vec<u8>> {
-        let file = File::open(path)?;
-        let metadata = file.metadata()?;
-        self.check(metadata.len())?;
-        // Files in /proc and /sys report a length of 0.
-        if !metadata.is_file() || metadata.len() == 0 {
-            return self.read_stream(file);
+        match self.open(path)? {
+            (file, Some(size_bytes)) => self.read_to_end(file, size_bytes),
+            (file, None) => self.read_stream(file),
         }
-        self.read_to_end(file, metadata.len())
+    }
+
+    /// Opens a file for reading in pieces. [`Take::limit`] is its size at this time.
+    ///
+    /// A pipe or device is read at once, so that nothing is built from input that never ends.
+    ///
+    /// # Errors
+    /// The file cannot be read, or exceeds the limit.
+    pub fn open_file(self, path: &Path) -> io::Result<Take<Box<dyn Read>>> {
+        let (input, size_bytes): (Box<dyn Read>, _) = match self.open(path)? {
+            (file, Some(size_bytes)) => (Box::new(file), size_bytes),
+            (file, None) => {
+                let bytes = self.read_stream(file)?;
+                let size_bytes = bytes.len() as u64;
+                (Box::new(Cursor::new(bytes)), size_bytes)
+            }
+        };
+        Ok(input.take(size_bytes))
     }
 
     /// Reads a whole file as text, without the byte-order mark that some editors write.
@@ -116,6 +130,16 @@ impl Limit {
 
     const fn new(kind: &'static str, mib_max: u64) -> Self {
         Self { kind, mib_max, used_bytes: 0 }
+    }
+
+    /// Opens a file. Also returns its size if that is known, after checking it.
+    fn open(self, path: &Path) -> io::Result<(File, Option<u64>)> {
+        let file = File::open(path)?;
+        let metadata = file.metadata()?;
+        self.check(metadata.len())?;
+        // Files in /proc and /sys report a length of 0.
+        let has_size = metadata.is_file() && metadata.len() > 0;
+        Ok((file, has_size.then_some(metadata.len())))
     }
 
     /// Reads the next line with its newline, which does not count against the limit.

@@ -495,7 +495,10 @@ impl Action {
 }
 
 fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<Entry>, D::Error> {
-    Ok(Option::<Vec<Entry>>::deserialize(from)?.unwrap_or_default())
+    let mut entries = Option::<Vec<Entry>>::deserialize(from)?.unwrap_or_default();
+    // The rules keep every request in memory, and most have only one entry.
+    entries.shrink_to_fit();
+    Ok(entries)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! in the clocks. States are derived from the actions, so the run of another program shows only the
 //! state that it recorded. From run to trace, clocks are derived from causes.
 
+mod fields;
 mod from_log;
 mod logs;
 mod named;

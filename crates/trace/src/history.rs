@@ -5,9 +5,13 @@
 //! becomes the number of that host's records whose own count is at most `c`. This allows ordering a
 //! log that has gaps or starts in the middle. The module `verify` checks the clocks themselves.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::{
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    ops::Range,
+    sync::Arc,
+};
 
-use crate::record::{Log, Record};
+use crate::{clock::Identity, record::Log};
 
 /// The tag of [`crate::action::Action::RecordsLost`].
 const LOST_RECORDS_TAG: &str = "RecordsLost";
@@ -16,22 +20,28 @@ const LOST_RECORDS_TAG: &str = "RecordsLost";
 pub(crate) type Host = u16;
 
 /// An index of a trace's records by host and rank (the 1-based position among that host's records).
-#[derive(Debug)]
-pub(crate) struct History<'a> {
-    log: &'a Log,
-    hosts: Vec<&'a str>,
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    hosts: Vec<Identity>,
     /// The index of each host, by name.
-    numbers: BTreeMap<&'a str, Host>,
+    numbers: BTreeMap<Identity, Host>,
     /// Each record's host and rank (its 1-based position among that host's records).
-    places: Vec<(Host, u64)>,
+    places: Vec<(Host, u32)>,
     /// The indexes of each host's records, in log order.
     by_host: Vec<Vec<u32>>,
+    /// The own counts of each host's records, in log order.
+    own_counts: Vec<Vec<u64>>,
     /// For each host, its own clock component in each of its `RecordsLost` placeholders, in log
     /// order.
     lost: Vec<Vec<u64>>,
-    /// For each record, the number of each host's records in its causal past. Zero counts are
-    /// omitted.
-    known: Vec<Vec<(Host, u64)>>,
+    /// For one record after the other, the number of each host's records in its causal past.
+    known: Vec<(Host, u32)>,
+    /// The end of each record's part of `known`.
+    known_ends: Vec<usize>,
+    /// The records, sorted by happens-before as far as cycles allow.
+    order: Vec<u32>,
+    /// The first cycle.
+    cycle: Option<Cycle>,
     out_of_order: Option<u32>,
     has_dropped_links: bool,
 }
@@ -43,50 +53,64 @@ pub(crate) struct Cycle {
     pub(crate) place: u32,
 }
 
-impl<'a> History<'a> {
+impl History {
     /// Indexes a log.
     ///
     /// # Panics
     /// If the log has more than 65,536 hosts, which [`Log::read`] rejects, or 2^32 records.
     #[must_use]
-    pub(crate) fn new(log: &'a Log) -> Self {
-        let mut numbers = BTreeMap::<&str, Host>::new();
-        let mut hosts = Vec::new();
-        let mut by_host = Vec::<Vec<u32>>::new();
-        let mut lost = Vec::<Vec<u64>>::new();
-        let mut places = Vec::new();
-        let mut out_of_order = None;
+    pub(crate) fn new(log: &Log) -> Self {
+        let mut history = Self::default();
+        history.places.reserve_exact(log.records.len());
         for (place, record) in (0_u32..).zip(&log.records) {
-            let host = *numbers.entry(&record.identity).or_insert_with(|| {
-                hosts.push(record.identity.as_ref());
-                by_host.push(Vec::new());
-                lost.push(Vec::new());
-                Host::try_from(hosts.len() - 1).expect("a trace has at most 65,536 hosts")
-            });
-            let own = &mut by_host[usize::from(host)];
-            let last = own.last().map_or(0, |last| log.records[*last as usize].own());
-            if record.own() <= last {
-                out_of_order = out_of_order.or(Some(place));
+            let host = history.host(&record.identity);
+            let host = host.unwrap_or_else(|| history.add_host(&record.identity));
+            let own = record.own();
+            let own_counts = &mut history.own_counts[usize::from(host)];
+            if own <= own_counts.last().copied().unwrap_or_default() {
+                history.out_of_order.get_or_insert(place);
             }
-            own.push(place);
+            own_counts.push(own);
+            history.places.push((host, to_rank(own_counts.len())));
+            history.by_host[usize::from(host)].push(place);
             if *record.tag == *LOST_RECORDS_TAG {
-                lost[usize::from(host)].push(record.own());
+                history.lost[usize::from(host)].push(own);
             }
-            places.push((host, own.len() as u64));
         }
-        let mut history = Self {
-            log,
-            hosts,
-            numbers,
-            places,
-            by_host,
-            lost,
-            known: Vec::new(),
-            out_of_order,
-            has_dropped_links: false,
-        };
-        history.known = log.records.iter().map(|it| history.ranks(it)).collect();
+        history.add_ranks(log);
+        history.sort();
         history
+    }
+
+    fn add_host(&mut self, identity: &Identity) -> Host {
+        let host = Host::try_from(self.hosts.len()).expect("a trace has at most 65,536 hosts");
+        self.numbers.insert(Arc::clone(identity), host);
+        self.hosts.push(Arc::clone(identity));
+        self.by_host.push(Vec::new());
+        self.own_counts.push(Vec::new());
+        self.lost.push(Vec::new());
+        host
+    }
+
+    /// Converts all clocks to ranks.
+    fn add_ranks(&mut self, log: &Log) {
+        self.known.reserve_exact(log.records.iter().map(|record| record.clock.len()).sum());
+        self.known_ends.reserve_exact(log.records.len());
+        // The last converted count of each host, and its rank. Most counts repeat the last one.
+        let mut converted = vec![None; self.hosts.len()];
+        for record in &log.records {
+            for (identity, count) in record.clock.iter() {
+                let Some(host) = self.host(identity) else { continue };
+                let last = &mut converted[usize::from(host)];
+                let rank = match *last {
+                    Some((last_count, rank)) if last_count == count => rank,
+                    _ => to_rank(count_up_to(&self.own_counts[usize::from(host)], count)),
+                };
+                *last = Some((count, rank));
+                self.known.push((host, rank));
+            }
+            self.known_ends.push(self.known.len());
+        }
     }
 
     /// Like [`History::new`], but drops the links that form a cycle if restarts explain it.
@@ -95,22 +119,23 @@ impl<'a> History<'a> {
     /// node's link to a record of the old process then appears to name one of the new process. The
     /// sign of this is a received token that no record has generated.
     #[must_use]
-    pub(crate) fn across_restarts(log: &'a Log) -> Self {
+    pub(crate) fn across_restarts(log: &Log) -> Self {
         let mut history = Self::new(log);
-        if history.out_of_order.is_some() || !has_token_of_unknown_origin(log) {
+        let has_only_cycles = history.cycle.is_some() && history.out_of_order.is_none();
+        if !has_only_cycles || !has_token_of_unknown_origin(log) {
             return history;
         }
-        let (order, cycle) = history.sort();
-        history.has_dropped_links = cycle.is_some();
+        history.has_dropped_links = true;
         let mut taken = vec![0; history.hosts.len()];
-        for place in order {
-            let (own, rank) = history.place(place);
+        for place in std::mem::take(&mut history.order) {
+            let (own, rank) = history.places[place as usize];
             taken[usize::from(own)] = rank;
-            history.known[place as usize].retain_mut(|(host, known)| {
+            let range = history.known_range(place);
+            for (host, known) in &mut history.known[range] {
                 *known = taken[usize::from(*host)].min(*known);
-                *known > 0
-            });
+            }
         }
+        history.sort();
         history
     }
 
@@ -120,32 +145,17 @@ impl<'a> History<'a> {
         self.has_dropped_links
     }
 
-    fn ranks(&self, record: &Record) -> Vec<(Host, u64)> {
-        let ranks = record.clock.iter().filter_map(|(identity, count)| {
-            let host = self.host(identity)?;
-            let own = &self.by_host[usize::from(host)];
-            let rank = own.partition_point(|it| self.own(*it) <= count);
-            (rank != 0).then_some((host, rank as u64))
-        });
-        ranks.collect()
-    }
-
-    /// The log.
-    #[must_use]
-    pub(crate) fn log(&self) -> &'a Log {
-        self.log
-    }
-
     /// Names of the hosts, in the order in which they first appear.
     #[must_use]
-    pub(crate) fn hosts(&self) -> &[&'a str] {
+    pub(crate) fn hosts(&self) -> &[Identity] {
         &self.hosts
     }
 
     /// Host and rank of a record.
     #[must_use]
     pub(crate) fn place(&self, record: u32) -> (Host, u64) {
-        self.places[record as usize]
+        let (host, rank) = self.places[record as usize];
+        (host, u64::from(rank))
     }
 
     /// The records of a host, in order.
@@ -157,14 +167,18 @@ impl<'a> History<'a> {
     /// The number of records of `host` in this record's causal past.
     #[must_use]
     pub(crate) fn known(&self, record: u32, host: Host) -> u64 {
-        let known = &self.known[record as usize];
-        known.iter().find(|(it, _)| *it == host).map_or(0, |(_, rank)| *rank)
+        self.all_known(record).find(|(it, _)| *it == host).map_or(0, |(_, rank)| rank)
     }
 
     /// The number of each host's records in this record's causal past. Zero counts are omitted.
-    #[must_use]
-    pub(crate) fn all_known(&self, record: u32) -> &[(Host, u64)] {
-        &self.known[record as usize]
+    pub(crate) fn all_known(&self, record: u32) -> impl Iterator<Item = (Host, u64)> {
+        let known = self.known[self.known_range(record)].iter().filter(|(_, rank)| *rank > 0);
+        known.map(|(host, rank)| (*host, u64::from(*rank)))
+    }
+
+    fn known_range(&self, record: u32) -> Range<usize> {
+        let start = record.checked_sub(1).map_or(0, |previous| self.known_ends[previous as usize]);
+        start..self.known_ends[record as usize]
     }
 
     /// The index of a host, or `None` if it has no records.
@@ -179,18 +193,12 @@ impl<'a> History<'a> {
     #[must_use]
     pub(crate) fn missing_count(&self, identity: &str, after: u64, until: u64) -> u64 {
         let there = self.host(identity).map_or(0, |host| {
-            let own = &self.by_host[usize::from(host)];
-            let up_to = |count: u64| own.partition_point(|it| self.own(*it) <= count);
-            let lost = &self.lost[usize::from(host)];
-            let lost_up_to = |count: u64| lost.partition_point(|own| *own <= count);
-            let records = up_to(until).saturating_sub(up_to(after));
-            records.saturating_sub(lost_up_to(until).saturating_sub(lost_up_to(after))) as u64
+            let between =
+                |counts| count_up_to(counts, until).saturating_sub(count_up_to(counts, after));
+            let record_count = between(&self.own_counts[usize::from(host)]);
+            record_count.saturating_sub(between(&self.lost[usize::from(host)])) as u64
         });
         until.saturating_sub(after).saturating_sub(there)
-    }
-
-    fn own(&self, record: u32) -> u64 {
-        self.log.records[record as usize].own()
     }
 
     /// Whether one record happened before another: Lamport's order.
@@ -206,17 +214,16 @@ impl<'a> History<'a> {
         self.out_of_order
     }
 
-    /// Sorts the records topologically by happens-before, breaking ties by log order.
+    /// The records, sorted topologically by happens-before, with ties in log order.
     ///
     /// # Errors
     /// [`Cycle`] if no such order exists.
-    pub(crate) fn causal_order(&self) -> Result<Vec<u32>, Cycle> {
-        let (order, cycle) = self.sort();
-        cycle.map_or(Ok(order), Err)
+    pub(crate) fn causal_order(&self) -> Result<&[u32], Cycle> {
+        self.cycle.map_or(Ok(&self.order), Err)
     }
 
-    /// Sorts all records, and returns the first cycle. It breaks a cycle at its earliest record.
-    fn sort(&self) -> (Vec<u32>, Option<Cycle>) {
+    /// Sorts all records, and finds the first cycle. It breaks a cycle at its earliest record.
+    fn sort(&mut self) {
         let mut order = Order {
             history: self,
             taken: vec![0; self.hosts.len()],
@@ -238,8 +245,18 @@ impl<'a> History<'a> {
             sorted.push(place);
             order.take(place);
         }
-        (sorted, cycle)
+        self.order = sorted;
+        self.cycle = cycle;
     }
+}
+
+fn to_rank(count: usize) -> u32 {
+    u32::try_from(count).expect("a trace has fewer than 2^32 records")
+}
+
+/// The number of sorted `counts` that are at most `count_max`.
+fn count_up_to(counts: &[u64], count_max: u64) -> usize {
+    counts.partition_point(|count| *count <= count_max)
 }
 
 fn has_token_of_unknown_origin(log: &Log) -> bool {
@@ -253,8 +270,8 @@ fn has_token_of_unknown_origin(log: &Log) -> bool {
 
 /// The state of a topological sort. Each host's next record is either ready, or blocked on a
 /// predecessor that has not been output yet.
-struct Order<'h, 'a> {
-    history: &'h History<'a>,
+struct Order<'a> {
+    history: &'a History,
     /// The number of records output so far, by host.
     taken: Vec<u64>,
     /// The blocked records, keyed by the host and rank of the predecessor that each waits for.
@@ -264,18 +281,17 @@ struct Order<'h, 'a> {
     ready: BinaryHeap<std::cmp::Reverse<u32>>,
 }
 
-impl Order<'_, '_> {
+impl Order<'_> {
     fn schedule(&mut self, place: u32) {
         let (own, _) = self.history.place(place);
         let missing = self
             .history
             .all_known(place)
-            .iter()
             .find(|(host, rank)| *host != own && self.taken[usize::from(*host)] < *rank);
         match missing {
             None => self.ready.push(std::cmp::Reverse(place)),
             Some((host, rank)) => {
-                self.waiting[usize::from(*host)].entry(*rank).or_default().push(place);
+                self.waiting[usize::from(host)].entry(rank).or_default().push(place);
                 self.blocked.insert(place);
             }
         }

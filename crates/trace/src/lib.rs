@@ -15,6 +15,7 @@ pub mod clock;
 pub mod convert;
 mod history;
 mod json;
+mod lines;
 pub mod perfetto;
 pub mod record;
 pub mod rules;

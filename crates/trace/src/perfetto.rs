@@ -6,48 +6,104 @@
 //!
 //! Times are in microseconds. A run with logical time gets ten microseconds per step.
 
-use serde_json::{Map, Value as Json, json};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+};
 
-use crate::run::{Change, Clock, Event, EventId, NodeId, Role, Run, Value};
+use serde::Serialize;
+use serde_json::Number;
+
+use crate::{
+    json::write_json,
+    run::{Change, Clock, Event, EventId, NodeId, Role, Run, Value},
+};
 
 /// Renders a run as a complete JSON file.
-#[must_use]
-pub fn write(run: &Run) -> String {
-    let mut writer = Writer { run, text: String::from("{\"traceEvents\":[\n"), count: 0 };
-    writer.names();
+///
+/// # Errors
+/// Those of `output`.
+pub fn write(run: &Run, output: &mut dyn Write) -> io::Result<()> {
+    output.write_all(b"{\"traceEvents\":[\n")?;
+    let mut writer = Writer { run, output, line: Vec::new(), count: 0 };
+    writer.names()?;
     for (number, event) in (0..).zip(&run.events) {
-        writer.event(EventId(number), event);
+        writer.event(EventId(number), event)?;
     }
-    writer.leaders();
-    writer.bands();
-    writer.operations();
-    writer.violations();
-    writer.text.push_str("\n],\"displayTimeUnit\":\"ms\"}\n");
-    writer.text
+    writer.leaders()?;
+    writer.bands()?;
+    writer.operations()?;
+    writer.violations()?;
+    output.write_all(b"\n],\"displayTimeUnit\":\"ms\"}\n")
+}
+
+/// An element of `traceEvents`, with the field names of Chrome's Trace Event Format.
+#[derive(Default, Serialize)]
+struct Item<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    args: Option<BTreeMap<&'a str, Value>>,
+    /// The binding point of an arrow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bp: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cat: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dur: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<u64>,
+    name: &'a str,
+    /// The phase, which is the kind of item.
+    ph: &'a str,
+    pid: u64,
+    /// The scope of an instant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    s: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tid: Option<NodeId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ts: Option<Number>,
+}
+
+impl<'a> Item<'a> {
+    fn new(ph: &'a str, name: &'a str) -> Self {
+        Self { name, ph, pid: 1, ..Self::default() }
+    }
+
+    fn with_argument(self, name: &'a str, value: impl Into<Value>) -> Self {
+        Self { args: Some([(name, value.into())].into()), ..self }
+    }
 }
 
 struct Writer<'a> {
     run: &'a Run,
-    text: String,
+    output: &'a mut dyn Write,
+    line: Vec<u8>,
     count: u64,
 }
 
 impl Writer<'_> {
-    fn put(&mut self, line: &Json) {
+    fn put(&mut self, item: &Item<'_>) -> io::Result<()> {
+        self.line.clear();
         if self.count != 0 {
-            self.text.push_str(",\n");
+            self.line.extend_from_slice(b",\n");
         }
         self.count += 1;
-        self.text.push_str(&line.to_string());
+        write_json(&mut self.line, item);
+        self.output.write_all(&self.line)
+    }
+
+    /// Writes an item at a time on a node's thread.
+    fn put_at(&mut self, node: NodeId, at: u64, item: Item<'_>) -> io::Result<()> {
+        self.put(&Item { tid: Some(node), ts: Some(self.time(at)), ..item })
     }
 
     /// Converts a time to microseconds with three decimals.
-    fn time(&self, at: u64) -> Json {
+    fn time(&self, at: u64) -> Number {
         match self.run.clock {
-            Clock::Logical => json!(at.saturating_mul(10)),
+            Clock::Logical => at.saturating_mul(10).into(),
             Clock::Virtual | Clock::Wall => {
                 let text = format!("{}.{:03}", at / 1000, at % 1000);
-                serde_json::from_str(&text).expect("a decimal is valid JSON")
+                text.parse().expect("a decimal is valid JSON")
             }
         }
     }
@@ -58,57 +114,43 @@ impl Writer<'_> {
         events.chain(operations).max().unwrap_or_default()
     }
 
-    fn names(&mut self) {
-        let name =
-            json!({"ph": "M", "pid": 1, "name": "process_name", "args": {"name": self.run.title}});
-        self.put(&name);
-        for (number, node) in self.run.nodes.iter().enumerate() {
-            let args = json!({"name": node.name});
-            self.put(
-                &json!({"ph": "M", "pid": 1, "tid": number, "name": "thread_name", "args": args}),
-            );
-            let args = json!({"sort_index": number});
-            self.put(&json!({"ph": "M", "pid": 1, "tid": number, "name": "thread_sort_index", "args": args}));
+    fn names(&mut self) -> io::Result<()> {
+        self.put(&Item::new("M", "process_name").with_argument("name", self.run.title.as_str()))?;
+        for (number, node) in (0..=u16::MAX).zip(&self.run.nodes) {
+            let item = |name| Item { tid: Some(NodeId(number)), ..Item::new("M", name) };
+            self.put(&item("thread_name").with_argument("name", node.name.as_str()))?;
+            self.put(&item("thread_sort_index").with_argument("sort_index", u64::from(number)))?;
         }
+        Ok(())
     }
 
-    fn event(&mut self, id: EventId, event: &Event) {
-        let args: Map<_, _> =
-            event.fields.iter().map(|it| (it.name.to_string(), json_of(&it.value))).collect();
-        let ts = self.time(event.at);
-        let tid = event.node.0;
-        self.put(&json!({
-            "ph": "X", "pid": 1, "tid": tid, "ts": ts, "dur": 1, "name": event.kind, "args": args
-        }));
+    fn event(&mut self, id: EventId, event: &Event) -> io::Result<()> {
+        let args = event.fields.iter().map(|field| (field.name.as_ref(), field.value.clone()));
+        let slice =
+            Item { args: Some(args.collect()), dur: Some(1), ..Item::new("X", &event.kind) };
+        self.put_at(event.node, event.at, slice)?;
         if let Some(cause) = event.cause {
-            let from = &self.run.events[cause.0 as usize];
-            let sent = self.time(from.at);
-            let of = from.node.0;
-            let arrow = |ph: &str, tid: u16, ts: &Json| {
-                json!({
-                    "ph": ph, "bp": "e", "pid": 1, "tid": tid, "ts": ts, "id": id.0,
-                    "cat": "message", "name": "message"
-                })
-            };
-            let start = arrow("s", of, &sent);
-            let end = arrow("f", tid, &ts);
-            self.put(&start);
-            self.put(&end);
+            let id = Some(u64::from(id.0));
+            let arrow =
+                |ph| Item { bp: Some("e"), cat: Some("message"), id, ..Item::new(ph, "message") };
+            let sent = &self.run.events[cause.0 as usize];
+            self.put_at(sent.node, sent.at, arrow("s"))?;
+            self.put_at(event.node, event.at, arrow("f"))?;
         }
         for change in &event.changes {
             if let Change::Commit(index) = change {
-                let name = format!("commit of {}", self.run.nodes[usize::from(tid)].name);
-                self.put(&json!({
-                    "ph": "C", "pid": 1, "ts": ts, "name": name, "args": {"index": index}
-                }));
+                let name = format!("commit of {}", self.run.nodes[usize::from(event.node.0)].name);
+                let counter = Item { ts: Some(self.time(event.at)), ..Item::new("C", &name) };
+                self.put(&counter.with_argument("index", *index))?;
             }
         }
+        Ok(())
     }
 
     /// Writes a slice for each period of leadership.
-    fn leaders(&mut self) {
-        let mut since = std::collections::BTreeMap::<NodeId, (u64, u64)>::new();
-        let mut terms = std::collections::BTreeMap::<NodeId, u64>::new();
+    fn leaders(&mut self) -> io::Result<()> {
+        let mut since = BTreeMap::<NodeId, (u64, u64)>::new();
+        let mut terms = BTreeMap::<NodeId, u64>::new();
         let run = self.run;
         for event in &run.events {
             for change in &event.changes {
@@ -121,7 +163,7 @@ impl Writer<'_> {
                     Change::Role(_) | Change::Power(_) => {
                         if let Some((from, term)) = since.remove(&event.node) {
                             let name = format!("leads in term {term}");
-                            self.span(event.node, "leader", (from, event.at), &name);
+                            self.span(event.node, "leader", (from, event.at), &name)?;
                         }
                     }
                     _ => {}
@@ -130,23 +172,25 @@ impl Writer<'_> {
         }
         let end = self.end();
         for (node, (from, term)) in since {
-            self.span(node, "leader", (from, end), &format!("leads in term {term}"));
+            self.span(node, "leader", (from, end), &format!("leads in term {term}"))?;
         }
+        Ok(())
     }
 
-    fn bands(&mut self) {
+    fn bands(&mut self) -> io::Result<()> {
         for band in &self.run.bands {
             let all: Vec<_> = (0..self.run.nodes.len())
                 .filter_map(|it| u16::try_from(it).ok().map(NodeId))
                 .collect();
             let nodes = if band.nodes.is_empty() { &all } else { &band.nodes };
             for node in nodes {
-                self.span(*node, "fault", (band.from, band.to), &band.text);
+                self.span(*node, "fault", (band.from, band.to), &band.text)?;
             }
         }
+        Ok(())
     }
 
-    fn operations(&mut self) {
+    fn operations(&mut self) -> io::Result<()> {
         let end = self.end();
         for operation in &self.run.operations {
             let until = operation.to.unwrap_or(end);
@@ -154,37 +198,32 @@ impl Writer<'_> {
                 "" => operation.text.to_string(),
                 answer => format!("{} → {answer}", operation.text),
             };
-            self.span(operation.client, "operation", (operation.from, until), &text);
+            self.span(operation.client, "operation", (operation.from, until), &text)?;
         }
+        Ok(())
     }
 
     /// Writes an asynchronous slice with a unique id.
-    fn span(&mut self, node: NodeId, category: &str, (from, to): (u64, u64), name: &str) {
-        let id = self.count;
-        for (ph, at) in [("b", from), ("e", to)] {
-            let ts = self.time(at);
-            self.put(&json!({
-                "ph": ph, "pid": 1, "tid": node.0, "ts": ts, "id": id, "cat": category, "name": name
-            }));
-        }
+    fn span(
+        &mut self,
+        node: NodeId,
+        category: &str,
+        (from, to): (u64, u64),
+        name: &str,
+    ) -> io::Result<()> {
+        let id = Some(self.count);
+        let edge = |ph| Item { cat: Some(category), id, ..Item::new(ph, name) };
+        self.put_at(node, from, edge("b"))?;
+        self.put_at(node, to, edge("e"))
     }
 
-    fn violations(&mut self) {
+    fn violations(&mut self) -> io::Result<()> {
         for violation in &self.run.violations {
-            let tid = violation.nodes.first().map_or(0, |node| node.0);
-            let ts = self.time(violation.at);
+            let node = violation.nodes.first().copied().unwrap_or(NodeId(0));
             let name = format!("VIOLATION: {}", violation.check);
-            let args = json!({"text": violation.text.as_ref()});
-            self.put(&json!({
-                "ph": "i", "s": "g", "pid": 1, "tid": tid, "ts": ts, "name": name, "args": args
-            }));
+            let instant = Item { s: Some("g"), ..Item::new("i", &name) };
+            self.put_at(node, violation.at, instant.with_argument("text", &*violation.text))?;
         }
-    }
-}
-
-fn json_of(value: &Value) -> Json {
-    match value {
-        Value::Number(number) => json!(number),
-        Value::Text(text) => json!(text.as_ref()),
+        Ok(())
     }
 }

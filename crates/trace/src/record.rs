@@ -1,6 +1,11 @@
 //! Trace records and trace logs.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    io::{self, BufRead},
+    sync::Arc,
+};
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -9,6 +14,7 @@ use crate::{
     action::Action,
     clock::{Components, Identity, Interner, VectorClock},
     json::{into_string, write_json},
+    lines::{Line, parse_lines},
 };
 
 /// One recorded action of a node.
@@ -65,6 +71,13 @@ struct JsonRecord<'a> {
     clock: Components<'a>,
 }
 
+/// The body of a token record.
+#[derive(Deserialize)]
+struct TokenBody<'a> {
+    #[serde(rename = "Token", borrow)]
+    token: Cow<'a, str>,
+}
+
 impl Record {
     /// The node's own component of the record's clock.
     #[must_use]
@@ -76,6 +89,14 @@ impl Record {
     #[must_use]
     pub fn is_token(&self) -> bool {
         matches!(self.tag.as_ref(), "GenerateTokenTrace" | "ReceiveTokenTrace")
+    }
+
+    /// The token of a [token record](Self::is_token).
+    pub(crate) fn token(&self) -> Option<Cow<'_, str>> {
+        if !self.is_token() {
+            return None;
+        }
+        Some(serde_json::from_str::<TokenBody<'_>>(&self.body).ok()?.token)
     }
 
     /// Parses the action, or returns `None` if it is unknown.
@@ -154,22 +175,24 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError`], with line and column.
-    pub fn read(bytes: &[u8]) -> Result<Self, LogError> {
-        Ok(Self::read_executions(bytes)?.pop().unwrap_or_default())
+    pub fn read(mut bytes: &[u8]) -> Result<Self, LogError> {
+        let logs = Self::read_executions(&mut bytes).expect("reading from memory does not fail");
+        Ok(logs?.pop().unwrap_or_default())
     }
 
     /// Like [`Log::read`], but returns all executions, which are at least one.
     ///
     /// # Errors
-    /// [`LogError`], with line and column.
-    pub fn read_executions(bytes: &[u8]) -> Result<Vec<Self>, LogError> {
-        let text = decode(bytes);
-        let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-        let mut logs = if text.trim_start().starts_with('{') || text.trim().is_empty() {
-            check_json_encoding(bytes)?;
-            vec![Self::read_json_lines(text)?]
-        } else {
-            crate::shiviz::read(text)?
+    /// The outer error is that of `input`. The inner one has the line and column.
+    pub fn read_executions(input: &mut dyn BufRead) -> io::Result<Result<Vec<Self>, LogError>> {
+        parse_lines(input, Self::parse_executions)
+    }
+
+    fn parse_executions(lines: &mut dyn Iterator<Item = Line>) -> Result<Vec<Self>, LogError> {
+        let mut lines = lines.skip_while(Line::is_blank).peekable();
+        let mut logs = match lines.peek() {
+            Some(line) if !line.text.trim_start().starts_with('{') => crate::shiviz::read(lines)?,
+            _ => vec![Self::read_json_lines(lines)?],
         };
         for log in &mut logs {
             log.check_hosts()?;
@@ -181,13 +204,9 @@ impl Log {
     /// Removes the [token records](Record::is_token). The other records keep their clocks, and so
     /// their causal order.
     pub fn omit_tokens(&mut self) {
-        let records = std::mem::take(&mut self.records);
-        let lines = std::mem::take(&mut self.lines);
-        for (record, line) in records.into_iter().zip(lines) {
-            if !record.is_token() {
-                self.push(record, line);
-            }
-        }
+        let mut records = self.records.iter();
+        self.lines.retain(|_| records.next().is_some_and(|record| !record.is_token()));
+        self.records.retain(|record| !record.is_token());
     }
 
     /// Sorts each host's records by number, because its threads may have written them in another
@@ -227,18 +246,21 @@ impl Log {
         Ok(())
     }
 
-    fn read_json_lines(text: &str) -> Result<Self, LogError> {
+    fn read_json_lines(lines: impl Iterator<Item = Line>) -> Result<Self, LogError> {
         let mut log = Self::default();
         let mut interner = Interner::default();
-        for (number, line) in (1..).zip(text.split_inclusive('\n')) {
-            let whole = line.ends_with('\n');
-            let line = line.trim_ascii();
-            if line.is_empty() {
+        for Line { number, text, is_terminated, invalid_offset } in lines {
+            if let Some(offset) = invalid_offset {
+                let what = "invalid UTF-8".to_owned();
+                return Err(LogError { line: number, column: 1 + offset as u64, what });
+            }
+            let text = text.trim_ascii();
+            if text.is_empty() {
                 continue;
             }
-            match Record::from_json(line, number, &mut interner) {
+            match Record::from_json(text, number, &mut interner) {
                 Ok(record) => log.push(record, number),
-                Err(_) if !whole && !log.records.is_empty() => log.cut_short = true,
+                Err(_) if !is_terminated && !log.records.is_empty() => log.cut_short = true,
                 Err(error) => return Err(error),
             }
         }
@@ -263,36 +285,6 @@ impl Log {
     pub fn to_json_lines(&self) -> String {
         self.records.iter().map(|record| record.to_json() + "\n").collect()
     }
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes it. Invalid bytes
-/// are replaced, because GoVector copies any bytes of a message.
-fn decode(bytes: &[u8]) -> Cow<'_, str> {
-    let read_unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(bytes),
-    };
-    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(read_unit).collect();
-    String::from_utf16_lossy(&units).into()
-}
-
-/// Rejects invalid UTF-8, unless the file is UTF-16 or merely ends within a character.
-fn check_json_encoding(bytes: &[u8]) -> Result<(), LogError> {
-    match std::str::from_utf8(bytes) {
-        // A UTF-16 byte order mark is invalid at offset 0.
-        Err(error) if error.error_len().is_some() && error.valid_up_to() > 0 => {
-            Err(at_byte(bytes, error.valid_up_to()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn at_byte(bytes: &[u8], place: usize) -> LogError {
-    let before = &bytes[..place];
-    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count() as u64;
-    let column = 1 + before.iter().rev().take_while(|byte| **byte != b'\n').count() as u64;
-    LogError { line, column, what: "invalid UTF-8".to_owned() }
 }
 
 #[cfg(test)]

@@ -81,21 +81,27 @@ pub fn write_log(log: &Log) -> String {
     into_string(text)
 }
 
-/// Splits the log into windows that ShiViz accepts.
+/// Splits the log into windows that ShiViz accepts. Each is formatted when it is requested.
 ///
 /// # Errors
 /// [`WindowError`] if the clocks contain a cycle or cannot be ordered.
-pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
+pub fn windows(
+    log: &Log,
+    events_max: usize,
+) -> Result<impl ExactSizeIterator<Item = String>, WindowError> {
     assert!(events_max > 0, "the window size must be positive");
     let history = History::across_restarts(log);
-    let order = checked_order(&history)?;
+    let order = checked_order(log, &history)?.to_vec();
     let hosts = host_names(&history)?;
-    Ok(order.chunks(events_max).map(|window| write_window(&history, &hosts, window)).collect())
+    Ok((0..order.len()).step_by(events_max).map(move |start| {
+        let rest = &order[start..];
+        write_window(log, &history, &hosts, &rest[..events_max.min(rest.len())])
+    }))
 }
 
 /// Sorts the records causally, or reports the line at which that fails.
-pub(crate) fn checked_order(history: &History<'_>) -> Result<Vec<u32>, WindowError> {
-    let line = |place: u32| history.log().lines[place as usize];
+pub(crate) fn checked_order<'a>(log: &Log, history: &'a History) -> Result<&'a [u32], WindowError> {
+    let line = |place: u32| log.lines[place as usize];
     if let Some(place) = history.out_of_order() {
         return Err(WindowError::Clocks { line: line(place) });
     }
@@ -129,7 +135,7 @@ pub enum WindowError {
 }
 
 /// Names without spaces, in the history's order of hosts.
-fn host_names(history: &History<'_>) -> Result<Vec<Identity>, WindowError> {
+fn host_names(history: &History) -> Result<Vec<Identity>, WindowError> {
     let mut seen = BTreeMap::new();
     let mut names = Vec::new();
     for host in history.hosts() {
@@ -143,21 +149,24 @@ fn host_names(history: &History<'_>) -> Result<Vec<Identity>, WindowError> {
 }
 
 /// Formats the records in `window` as a ShiViz log, renumbering each host's clock component from 1.
-fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> String {
+fn write_window(log: &Log, history: &History, hosts: &[Identity], window: &[u32]) -> String {
     let mut renumberer = Renumberer::new(usize::MAX);
     let mut previous_clocks = BTreeMap::new();
     let empty = VectorClock::new();
+    let has_replaced_names = hosts != history.hosts();
     let name = |identity: &str| {
         let host = history.host(identity).expect("new clocks name only hosts with records");
         Arc::clone(&hosts[usize::from(host)])
     };
     let mut text = format!("{HEADER}\n\n").into_bytes();
     for place in window {
-        let record = &history.log().records[*place as usize];
+        let record = &log.records[*place as usize];
         let previous = previous_clocks.insert(&record.identity, &record.clock);
-        let clock = renumberer.renumber(record, previous.unwrap_or(&empty));
-        let clock = clock.iter().map(|(identity, count)| (name(identity), count));
-        write_record(&mut text, &name(&record.identity), &clock.collect(), record);
+        let mut clock = renumberer.renumber(record, previous.unwrap_or(&empty));
+        if has_replaced_names {
+            clock = clock.iter().map(|(identity, count)| (name(identity), count)).collect();
+        }
+        write_record(&mut text, &name(&record.identity), &clock, record);
     }
     into_string(text)
 }

@@ -4,11 +4,25 @@ use std::fmt::Write as _;
 
 use kvraft_base::Escaped;
 
-use crate::run::{Clock, Event, Fate, Outcome, Run};
+use crate::run::{Clock, Event, Fate, Operation, Outcome, Run};
 
 /// Renders the run, starting with its violations.
 #[must_use]
 pub fn write(run: &Run) -> String {
+    parts(run).collect()
+}
+
+/// Like [`write()`], but yields the text in parts of whole lines.
+pub fn parts(run: &Run) -> impl Iterator<Item = String> {
+    let width = run.nodes.iter().map(|node| node.name.chars().count()).max().unwrap_or_default();
+    let events = run.events.iter().enumerate();
+    let events = events.map(move |(number, event)| event_line(run, number, event, width));
+    let heading = (!run.operations.is_empty()).then(|| "\noperations\n".to_owned());
+    let operations = run.operations.iter().map(|operation| operation_line(run, operation));
+    std::iter::once(head(run)).chain(events).chain(heading).chain(operations)
+}
+
+fn head(run: &Run) -> String {
     let mut text = format!("{}\n", run.title);
     if !run.command.is_empty() {
         put(&mut text, format_args!("reproduce with: {}\n", run.command));
@@ -24,45 +38,41 @@ pub fn write(run: &Run) -> String {
         );
     }
     text.push('\n');
-    let width = run.nodes.iter().map(|node| node.name.chars().count()).max().unwrap_or_default();
-    for (number, event) in run.events.iter().enumerate() {
-        line(run, number, event, width, &mut text);
-    }
-    if !run.operations.is_empty() {
-        text.push_str("\noperations\n");
-    }
-    for operation in &run.operations {
-        let to = operation.to.map_or_else(|| "…".to_owned(), |to| time(run, to));
-        let outcome = match operation.outcome {
-            Outcome::Ok => "ok",
-            Outcome::Failed => "failed",
-            Outcome::Unknown => "unknown",
-        };
-        let name = &run.nodes[usize::from(operation.client.0)].name;
-        let crate::run::Operation { number, text: request, answer, .. } = operation;
-        let when = format!("{} to {to}", time(run, operation.from));
-        let [name, request, answer] = [&**name, request, answer].map(escaped);
-        put(&mut text, format_args!("{when}  {name}  {number}. {request}: {outcome} {answer}\n"));
-    }
     text
 }
 
-fn line(run: &Run, number: usize, event: &Event, width: usize, text: &mut String) {
+fn operation_line(run: &Run, operation: &Operation) -> String {
+    let to = operation.to.map_or_else(|| "…".to_owned(), |to| time(run, to));
+    let outcome = match operation.outcome {
+        Outcome::Ok => "ok",
+        Outcome::Failed => "failed",
+        Outcome::Unknown => "unknown",
+    };
+    let name = &run.nodes[usize::from(operation.client.0)].name;
+    let Operation { number, text: request, answer, .. } = operation;
+    let when = format!("{} to {to}", time(run, operation.from));
+    let [name, request, answer] = [&**name, request, answer].map(escaped);
+    format!("{when}  {name}  {number}. {request}: {outcome} {answer}\n")
+}
+
+fn event_line(run: &Run, number: usize, event: &Event, width: usize) -> String {
     let name = &run.nodes[usize::from(event.node.0)].name;
     // Each node has its own indentation, so that its events line up.
     let depth = usize::from(event.node.0) * 2;
     let at = time(run, event.at);
-    put(text, format_args!("{number:>7} {at:>12} {:depth$}{name:<width$} {}", "", event.kind));
+    let mut text = format!("{number:>7} {at:>12} {:depth$}{name:<width$} {}", "", event.kind);
     for field in &event.fields {
-        put(text, format_args!(" {}={}", escaped(&field.name), escaped(&field.value.to_string())));
+        let value = field.value.to_string();
+        put(&mut text, format_args!(" {}={}", escaped(&field.name), escaped(&value)));
     }
     if let Some(cause) = event.cause {
-        put(text, format_args!(" ← {}", cause.0));
+        put(&mut text, format_args!(" ← {}", cause.0));
     }
     if event.fate == Some(Fate::Lost) {
         text.push_str(" (lost)");
     }
     text.push('\n');
+    text
 }
 
 /// Keeps a key or value from breaking its line, or from controlling the terminal.

@@ -9,9 +9,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use crate::clock::{
-    CLOCK_NODES_MAX, Components, IDENTITY_SIZE_BYTES_MAX, Identity, VectorClock,
-};
+use crate::clock::{CLOCK_NODES_MAX, Components, IDENTITY_SIZE_BYTES_MAX, Identity, VectorClock};
 
 /// The context for continuing a trace on another node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -78,7 +78,7 @@ pub fn verify(log: &Log) -> Vec<Problem> {
     }
     let history = History::new(log);
     if history.out_of_order().is_none() {
-        check_across_hosts(&history, &mut problems);
+        check_across_hosts(log, &history, &mut problems);
     }
     problems.sort_by_key(|problem| problem.line);
     problems
@@ -97,9 +97,9 @@ fn check_own(record: &Record, before: Option<&VectorClock>, report: &mut impl Fn
         }
         _ => {}
     }
-    for (of, before) in before.into_iter().flat_map(VectorClock::iter) {
-        let found = record.clock.get(of);
-        if found < before && *of != record.identity {
+    for (of, before) in before.into_iter().flat_map(|it| it.increased_since(&record.clock)) {
+        if *of != record.identity {
+            let found = record.clock.get(of);
             report(Fault::Forgotten { host: host(), of: of.to_string(), before, found });
         }
     }
@@ -121,31 +121,30 @@ fn check_others(record: &Record, lasts: &BTreeMap<&str, u64>, report: &mut impl 
 }
 
 /// Checks the properties that span several nodes: acyclicity and transitivity.
-fn check_across_hosts(history: &History<'_>, problems: &mut Vec<Problem>) {
-    let log = history.log();
+fn check_across_hosts(log: &Log, history: &History, problems: &mut Vec<Problem>) {
     let mut report = |place: u32, what| {
         problems.push(Problem { line: log.lines[place as usize], what });
     };
-    let host_of = |place: u32| history.hosts()[usize::from(history.place(place).0)].to_owned();
+    let host_of = |place: u32| history.hosts()[usize::from(history.place(place).0)].to_string();
     if let Err(Cycle { place }) = history.causal_order() {
         return report(place, Fault::Cycle { host: host_of(place) });
     }
     for place in (0_u32..).take(log.records.len()) {
         let (own, rank) = history.place(place);
-        for (host, known) in history.all_known(place).iter().filter(|(host, _)| *host != own) {
+        for (host, known) in history.all_known(place).filter(|(host, _)| *host != own) {
             let at = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
             // Skip a dependency that the host's previous record already had: it was checked there.
             let earlier = rank.checked_sub(1).filter(|rank| *rank != 0);
             let earlier = earlier.map(|rank| history.of_host(own)[at(rank)]);
-            if earlier.is_some_and(|earlier| *known <= history.known(earlier, *host)) {
+            if earlier.is_some_and(|earlier| known <= history.known(earlier, host)) {
                 continue;
             }
-            let source = history.of_host(*host)[at(*known)];
-            let lacks = history.all_known(source).iter();
-            let lacks = lacks.filter(|(of, count)| history.known(place, *of) < *count);
-            if let Some((of, _)) = lacks.copied().next() {
+            let source = history.of_host(host)[at(known)];
+            let lacks =
+                history.all_known(source).find(|(of, count)| history.known(place, *of) < *count);
+            if let Some((of, _)) = lacks {
                 let count = log.records[source as usize].own();
-                let lacks = history.hosts()[usize::from(of)].to_owned();
+                let lacks = history.hosts()[usize::from(of)].to_string();
                 let host = host_of(place);
                 let of = host_of(source);
                 report(place, Fault::NotTransitive { host, of, count, lacks });

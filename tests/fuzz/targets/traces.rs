@@ -21,11 +21,11 @@ fuzz_target!(|data: &[u8]| read_bounded(data, |bytes| match bytes.split_first() 
 
 fn trace(bytes: &[u8]) {
     let Ok(log) = Log::read(bytes) else { return };
-    drop((verify(&log), judge(&log), shiviz::windows(&log, 5)));
+    drop((verify(&log), judge(&log), shiviz::windows(&log, 5).map(Vec::from_iter)));
     let again = Log::read(log.to_json_lines().as_bytes()).expect("a serialized log must parse");
     assert_eq!(again.records, log.records);
-    if let Ok(run) = run_of_log(&log, "a trace") {
+    if let Ok(run) = run_of_log(log, "a trace") {
         assert_eq!(run.check(), Ok(()));
-        drop((text::write(&run), perfetto::write(&run)));
+        drop((text::write(&run), perfetto::write(&run, &mut std::io::sink())));
     }
 }

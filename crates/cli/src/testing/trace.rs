@@ -1,12 +1,15 @@
 //! `kvraft trace`: checks recorded traces, and converts them for other viewers.
 
 use std::{
+    io::{self, BufReader, BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use kvraft_input::Limit;
 use kvraft_trace::{
     convert::run_of_log,
     perfetto,
@@ -16,11 +19,14 @@ use kvraft_trace::{
 };
 
 use crate::{
-    common::{colours, exit_codes::exit_code},
-    output::print,
+    common::{colours, exit_codes::exit_code, progress},
+    output::check_written,
 };
 
 const PROBLEMS_SHOWN_MAX: usize = 20;
+
+/// The size of the buffers for reading and writing files.
+const BUFFER_SIZE_BYTES: usize = 128 << 10;
 
 /// Arguments of `kvraft trace`.
 #[derive(Debug, Args)]
@@ -137,10 +143,12 @@ fn positive_number(text: &str) -> Result<usize, String> {
 /// Reads one execution of a trace, and warns if it is truncated.
 fn read(path: &Path, execution: Option<usize>) -> Result<Log> {
     let name = path.display();
-    let bytes = kvraft_input::Limit::TRACE
-        .read_file(path)
-        .with_context(|| format!("cannot read {name}"))?;
-    let logs = Log::read_executions(&bytes).with_context(|| format!("{name} is not a trace"))?;
+    let read = Limit::TRACE.open_file(path).and_then(|file| {
+        let bar = progress::bar(file.limit(), "reading {bar:30} {bytes} of {total_bytes}");
+        Log::read_executions(&mut BufReader::with_capacity(BUFFER_SIZE_BYTES, bar.wrap_read(file)))
+    });
+    let parsed = read.with_context(|| format!("cannot read {name}"))?;
+    let logs = parsed.with_context(|| format!("{name} is not a trace"))?;
     let count = logs.len();
     if count > 1 && execution.is_none() {
         eprintln!(
@@ -168,35 +176,64 @@ fn convert(args: &ConvertArgs, mut log: Log) -> Result<ExitCode> {
         log.omit_tokens();
     }
     let name = args.file.display().to_string();
-    let as_run = || run_of_log(&log, &name).with_context(|| name.clone());
-    let text = match args.to {
+    let path = args.output.as_deref();
+    let as_run = |log| with_spinner("converting", || run_of_log(log, &name)).context(name.clone());
+    match args.to {
         Format::Shiviz => {
-            let windows = shiviz::windows(&log, args.window).with_context(|| name.clone())?;
-            return write_windows(args.output.as_deref(), &windows);
+            let windows = with_spinner("sorting", || shiviz::windows(&log, args.window));
+            write_windows(path, windows.context(name)?)?;
         }
-        Format::Perfetto => perfetto::write(&as_run()?),
-        Format::Html => kvraft_trace::run::page(&[&as_run()?]),
-        Format::Text if args.output.is_none() => colours::highlight(&text::write(&as_run()?)),
-        Format::Text => text::write(&as_run()?),
-        Format::Json => log.to_json_lines(),
-    };
-    write(args.output.as_deref(), &text)?;
+        Format::Perfetto => {
+            let run = as_run(log)?;
+            write(path, |output| perfetto::write(&run, output))?;
+        }
+        Format::Html => {
+            let run = as_run(log)?;
+            write_parts(path, [with_spinner("compressing", || kvraft_trace::run::page(&[&run]))])?;
+        }
+        Format::Text if path.is_none() => {
+            write_parts(path, text::parts(&as_run(log)?).map(|part| colours::highlight(&part)))?;
+        }
+        Format::Text => write_parts(path, text::parts(&as_run(log)?))?,
+        Format::Json => write_parts(path, log.records.iter().map(|it| it.to_json() + "\n"))?,
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-fn write(path: Option<&Path>, text: &str) -> Result<()> {
-    match path {
-        Some(path) => kvraft_input::write_private(path, text)
-            .with_context(|| format!("cannot write {}", path.display())),
-        None => print(text.as_bytes()),
-    }
+/// Shows `step` and its elapsed time on a terminal while `work` runs.
+fn with_spinner<T>(step: &'static str, work: impl FnOnce() -> T) -> T {
+    let bar = progress::bar(0, "{spinner} {msg}, {elapsed}").with_message(step);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    let result = work();
+    bar.finish_and_clear();
+    result
+}
+
+/// Lets `render` write to the file, or else to standard output.
+fn write(path: Option<&Path>, render: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<()> {
+    let render_to = |output: &mut dyn Write| {
+        let mut output = BufWriter::with_capacity(BUFFER_SIZE_BYTES, output);
+        render(&mut output)?;
+        output.flush()
+    };
+    let Some(path) = path else { return check_written(render_to(&mut io::stdout().lock())) };
+    let bar = progress::bar(0, "{spinner} writing, {bytes}");
+    kvraft_input::create_private(path)
+        .and_then(|file| render_to(&mut bar.wrap_write(file)))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn write_parts(path: Option<&Path>, parts: impl IntoIterator<Item = String>) -> Result<()> {
+    write(path, |output| parts.into_iter().try_for_each(|part| output.write_all(part.as_bytes())))
 }
 
 /// Writes one file per ShiViz window. If there are several, they are numbered: `shiviz.1.log`.
-fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
-    if let [window] = windows {
-        write(path, window)?;
-        return Ok(ExitCode::SUCCESS);
+fn write_windows(
+    path: Option<&Path>,
+    windows: impl ExactSizeIterator<Item = String>,
+) -> Result<()> {
+    if windows.len() == 1 {
+        return write_parts(path, windows);
     }
     let Some(path) = path else {
         if windows.len() > 1 {
@@ -205,22 +242,22 @@ fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
                 windows.len()
             );
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     };
     for (number, window) in (1..).zip(windows) {
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let extension = path.extension().map(|it| format!(".{}", it.to_string_lossy()));
         let name = format!("{stem}.{number}{}", extension.unwrap_or_default());
         let path = path.with_file_name(name);
-        write(Some(&path), window)?;
+        write_parts(Some(&path), [window])?;
         println!("{}", path.display());
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn check(path: &Path, log: &Log) -> Result<ExitCode> {
     let name = path.display().to_string();
-    let verdicts = rules::judge(log).with_context(|| name)?;
+    let verdicts = with_spinner("checking", || rules::judge(log)).with_context(|| name)?;
     let mut broken = 0;
     let mut unknown = 0;
     for (rule, verdict) in verdicts {
@@ -245,7 +282,7 @@ fn check(path: &Path, log: &Log) -> Result<ExitCode> {
 }
 
 fn verify(args: &VerifyArgs, log: &Log) -> ExitCode {
-    let problems = verify::verify(log);
+    let problems = with_spinner("verifying", || verify::verify(log));
     list(&problems, if args.all { usize::MAX } else { PROBLEMS_SHOWN_MAX });
     println!("{} records, {} clock problems", log.records.len(), problems.len());
     exit_code(!problems.is_empty())

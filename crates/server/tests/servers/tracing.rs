@@ -182,7 +182,7 @@ async fn server_traces_satisfy_every_rule() {
     for tag in TAGS {
         assert!(log.records.iter().any(|record| record.tag.as_ref() == tag), "{tag}");
     }
-    shiviz::windows(&log, 500).unwrap();
+    assert!(shiviz::windows(&log, 500).unwrap().count() > 0);
 }
 
 /// Servers keep serving while the tracing server is absent, starts, stops and restarts. No record

@@ -1,19 +1,16 @@
 //! Converts a trace to a run.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Deserializer, de};
-use serde_json::Value as Json;
-
-use super::states::States;
+use super::{fields::fields, states::States};
 use crate::{
-    action::{Action, OperationId, readable_view},
+    action::{Action, OperationId},
     history::{History, Host},
     record::{Log, Record},
     rules::{self, Verdict},
     run::{
-        Change, Clock, Event, EventId, Fate, Name, NodeId, NodeKind, Operation, Outcome, Point,
-        Power, Run, Value, Violation,
+        Change, Clock, Event, EventId, Fate, Field, NodeId, NodeKind, Operation, Outcome, Point,
+        Power, Run, Violation,
     },
     shiviz::WindowError,
 };
@@ -21,28 +18,73 @@ use crate::{
 /// Converts a trace to a run with logical time. The events are in causal order, and each has a
 /// later step than its predecessors. Broken rules become the run's violations.
 ///
+/// Each record is freed when its event is complete, because both are as large as the trace's file.
+///
 /// # Errors
 /// [`WindowError`] if the trace's clocks cannot be ordered.
-pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
-    let history = History::across_restarts(log);
-    let order = crate::shiviz::checked_order(&history)?;
+pub fn run_of_log(log: Log, title: &str) -> Result<Run, WindowError> {
+    let history = History::across_restarts(&log);
+    let order = crate::shiviz::checked_order(&log, &history)?;
     let mut run = Run::new(title, Clock::Logical);
-    let nodes = add_nodes(&mut run, &history);
-    let mut converter = Converter::new(&history, nodes, &run);
-    for place in order {
-        converter.add(place, &mut run);
-    }
-    converter.finish(&mut run);
+    let breaches = find_breaches(&log, &history).unwrap_or_else(|error| {
+        run.truncated = Some(format!("no rule was checked: {error}"));
+        Vec::new()
+    });
     if log.cut_short {
         run.truncated = Some("the last line of the trace is truncated".to_owned());
     }
+    let nodes = add_nodes(&mut run, &log, &history);
+    let mut converter = Converter::new(&log, &history, nodes, &run);
+    let mut contents = Content::of_log(log);
+    run.events.reserve_exact(order.len());
+    for place in order {
+        let content = contents[*place as usize].take().expect("the order has each record once");
+        converter.add(*place, &content, &mut run);
+    }
+    converter.finish(breaches, &mut run);
     Ok(run)
 }
 
+/// The part of a record that its [`History`] lacks.
+struct Content {
+    trace_id: u64,
+    tag: Arc<str>,
+    body: Box<str>,
+}
+
+impl Content {
+    fn of_log(log: Log) -> Box<[Option<Self>]> {
+        let content = |Record { trace_id, tag, body, .. }| Some(Self { trace_id, tag, body });
+        log.records.into_iter().map(content).collect()
+    }
+}
+
+/// A violation of a rule, before its records have become events.
+struct Breach {
+    rule: &'static str,
+    what: String,
+    places: Vec<u32>,
+}
+
+fn find_breaches(log: &Log, history: &History) -> Result<Vec<Breach>, rules::JudgeError> {
+    let mut breaches = Vec::new();
+    for (rule, verdict) in rules::judge_history(log, history)? {
+        // An unknown verdict is not a violation.
+        let Verdict::Broken(findings) = verdict else { continue };
+        let places: BTreeMap<_, _> = log.lines.iter().zip(0_u32..).collect();
+        for finding in findings {
+            let places = finding.lines.iter().map(|line| places[line]).collect();
+            breaches.push(Breach { rule: rule.name, what: finding.what, places });
+        }
+    }
+    Ok(breaches)
+}
+
 /// Adds the coordinator, servers and clients, each group sorted by name. Returns each host's node.
-fn add_nodes(run: &mut Run, history: &History<'_>) -> Vec<NodeId> {
+fn add_nodes(run: &mut Run, log: &Log, history: &History) -> Vec<NodeId> {
     let mut hosts: Vec<_> = (0..).zip(history.hosts()).collect();
-    let kind = |host: Host| kind_of(history, host);
+    let kinds: Vec<_> = hosts.iter().map(|(host, _)| kind_of(log, history, *host)).collect();
+    let kind = |host: Host| kinds[usize::from(host)];
     let rank = |kind| match kind {
         NodeKind::Coordinator => 0,
         NodeKind::Server => 1,
@@ -50,20 +92,19 @@ fn add_nodes(run: &mut Run, history: &History<'_>) -> Vec<NodeId> {
         NodeKind::World => 3,
     };
     // By length first, so that server10 comes after server9.
-    hosts.sort_by_key(|(host, name)| (rank(kind(*host)), name.len(), **name));
+    hosts.sort_by_key(|(host, name)| (rank(kind(*host)), name.len(), *name));
     let mut nodes = vec![NodeId(0); hosts.len()];
     for (host, name) in hosts {
-        nodes[usize::from(host)] = run.add_node(*name, kind(host));
+        nodes[usize::from(host)] = run.add_node(name.as_ref(), kind(host));
     }
     nodes
 }
 
 /// Classifies a host by its name or its actions. The default is a server.
-fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
-    let name = history.hosts()[usize::from(host)];
+fn kind_of(log: &Log, history: &History, host: Host) -> NodeKind {
+    let name = &*history.hosts()[usize::from(host)];
     let does = |tag: &str| {
-        let records = &history.log().records;
-        history.of_host(host).iter().any(|place| *records[*place as usize].tag == *tag)
+        history.of_host(host).iter().any(|place| *log.records[*place as usize].tag == *tag)
     };
     if name.starts_with("coord") || does("CoordStart") {
         NodeKind::Coordinator
@@ -80,13 +121,19 @@ fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
 /// have no such records.
 const EXIT_TAGS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
 
+/// The tags of the records that are read ahead of their turn.
+const READ_AHEAD_TAGS: [&str; 3] =
+    ["ServerStart", "AppendEntriesRequestSent", "AppendEntriesRequestRecvd"];
+
 /// Turns records into events, in a causal order.
-struct Converter<'h, 'a> {
-    history: &'h History<'a>,
+struct Converter<'a> {
+    history: &'a History,
     nodes: Vec<NodeId>,
     states: States,
     /// The event created for each record, by record index.
-    events: BTreeMap<u32, EventId>,
+    events: Vec<EventId>,
+    /// The text of each trace id, which the events share.
+    trace_ids: BTreeMap<u64, Arc<str>>,
     /// The record that generated each token.
     tokens: BTreeMap<String, u32>,
     /// Indexes into the run's operations, by client node and operation number.
@@ -95,15 +142,18 @@ struct Converter<'h, 'a> {
     by_id: BTreeMap<OperationId, usize>,
 }
 
-impl<'h, 'a> Converter<'h, 'a> {
-    fn new(history: &'h History<'a>, nodes: Vec<NodeId>, run: &Run) -> Self {
+impl<'a> Converter<'a> {
+    fn new(log: &Log, history: &'a History, nodes: Vec<NodeId>, run: &Run) -> Self {
         let mut states = States::default();
         for (number, node) in (0..).zip(&run.nodes) {
             if let Some(id) = node.name.strip_prefix("server").and_then(|id| id.parse().ok()) {
                 states.learn(id, NodeId(number));
             }
         }
-        for (place, record) in (0_u32..).zip(&history.log().records) {
+        for (place, record) in (0_u32..).zip(&log.records) {
+            if !READ_AHEAD_TAGS.contains(&&*record.tag) {
+                continue;
+            }
             match record.action() {
                 Some(Action::ServerStart { server_id, .. }) => {
                     states.learn(server_id, nodes[usize::from(history.place(place).0)]);
@@ -119,38 +169,39 @@ impl<'h, 'a> Converter<'h, 'a> {
             history,
             nodes,
             states,
-            events: BTreeMap::new(),
+            events: vec![EventId(0); log.records.len()],
+            trace_ids: BTreeMap::new(),
             tokens: BTreeMap::new(),
             operations: BTreeMap::new(),
             by_id: BTreeMap::new(),
         }
     }
 
-    fn add(&mut self, place: u32, run: &mut Run) {
-        let record = &self.history.log().records[place as usize];
+    fn add(&mut self, place: u32, content: &Content, run: &mut Run) {
         let (host, rank) = self.history.place(place);
         let node = self.nodes[usize::from(host)];
-        let action = record.action();
+        let action = Action::from_parts(&content.tag, &content.body);
         let cause = self.cause(place, action.as_ref());
         let previous = rank.checked_sub(2).map(|above| {
             self.history.of_host(host)[usize::try_from(above).expect("a rank fits in usize")]
         });
-        let step = |of: &u32| run.events[self.events[of].0 as usize].at;
+        let step = |of: &u32| run.events[self.events[*of as usize].0 as usize].at;
         let at = 1 + previous.iter().chain(&cause).map(step).max().unwrap_or_default();
         let at = run.events.last().map_or(at, |event| at.max(event.at));
-        let mut event = Event::new(at, node, tag(record));
-        event.fields = fields(record, action.as_ref());
+        let mut event = Event::new(at, node, content.tag.to_string());
+        let trace = self.trace_ids.entry(content.trace_id);
+        let trace = trace.or_insert_with(|| content.trace_id.to_string().into());
+        event.fields = fields(Arc::clone(trace), &content.body, action.as_ref());
         if let Some(cause) = cause {
-            let cause = self.events[&cause];
+            let name = |host: Host| Arc::clone(&self.history.hosts()[usize::from(host)]);
+            event = event.with("from", name(self.history.place(cause).0));
+            let cause = self.events[cause as usize];
             event.cause = Some(cause);
             let sent = &mut run.events[cause.0 as usize];
             sent.fate = Some(Fate::Delivered);
-            let from = sent.node;
-            let to = run.nodes[usize::from(node.0)].name.as_str();
-            if !sent.fields.iter().any(|field| field.name == "to") {
-                *sent = sent.clone().with("to", to);
+            if sent.field("to").is_none() {
+                sent.fields.push(Field { name: "to".into(), value: name(host).into() });
             }
-            event = event.with("from", run.nodes[usize::from(from.0)].name.as_str());
         }
         if let Some(action) = &action {
             match action {
@@ -162,12 +213,13 @@ impl<'h, 'a> Converter<'h, 'a> {
                 _ => {}
             }
             event.changes = self.states.changes(node, action);
+            event.changes.shrink_to_fit();
             self.update_operations(run, node, at, action);
-        } else if EXIT_TAGS.contains(&record.tag.as_ref()) {
+        } else if EXIT_TAGS.contains(&content.tag.as_ref()) {
             event.changes.push(Change::Power(Power::Down));
             self.states.end(node);
         }
-        self.events.insert(place, run.add_event(event));
+        self.events[place as usize] = run.add_event(event);
     }
 
     /// Finds the record of another host that caused this one.
@@ -184,11 +236,10 @@ impl<'h, 'a> Converter<'h, 'a> {
         let (own, rank) = history.place(place);
         let number = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
         let before = (rank != 1).then(|| history.of_host(own)[number(rank - 1)]);
-        let news = history.all_known(place).iter().filter(|(host, known)| {
+        let news = history.all_known(place).filter(|(host, known)| {
             *host != own && before.is_none_or(|before| history.known(before, *host) < *known)
         });
-        let news: Vec<_> =
-            news.map(|(host, known)| history.of_host(*host)[number(*known)]).collect();
+        let news: Vec<_> = news.map(|(host, known)| history.of_host(host)[number(known)]).collect();
         let is_last = |one: &&u32| !news.iter().any(|other| history.before(**one, *other));
         news.iter().find(is_last).copied()
     }
@@ -266,31 +317,20 @@ impl<'h, 'a> Converter<'h, 'a> {
     }
 
     /// Adds the facts that depend on the whole trace, and the rule violations.
-    fn finish(self, run: &mut Run) {
+    fn finish(self, breaches: Vec<Breach>, run: &mut Run) {
         for node in self.states.stale_leaders() {
             mark_after_last(run, node, Power::Silent);
         }
-        let log = self.history.log();
-        let judged = rules::judge(log).unwrap_or_else(|error| {
-            run.truncated = Some(format!("no rule was checked: {error}"));
-            Vec::new()
-        });
-        let places: BTreeMap<_, _> = log.lines.iter().zip(0_u32..).collect();
-        for (rule, verdict) in judged {
-            // An unknown verdict is not a violation.
-            let Verdict::Broken(findings) = verdict else { continue };
-            for finding in findings {
-                let events = finding.lines.iter().map(|line| self.events[&places[line]]);
-                let events: Vec<_> = events.collect();
-                let shows = events.iter().max().copied();
-                let nodes = events.iter().map(|event| run.events[event.0 as usize].node);
-                let at = shows.map_or(0, |event| run.events[event.0 as usize].at);
-                run.violations.push(Violation {
-                    event: shows,
-                    nodes: nodes.collect(),
-                    ..Violation::new(at, rule.name, finding.what)
-                });
-            }
+        for Breach { rule, what, places } in breaches {
+            let events = places.iter().map(|place| self.events[*place as usize]);
+            let shows = events.clone().max();
+            let nodes = events.map(|event| run.events[event.0 as usize].node);
+            let at = shows.map_or(0, |event| run.events[event.0 as usize].at);
+            run.violations.push(Violation {
+                event: shows,
+                nodes: nodes.collect(),
+                ..Violation::new(at, rule, what)
+            });
         }
     }
 }
@@ -304,86 +344,3 @@ fn mark_after_last(run: &mut Run, node: NodeId, power: Power) {
         last.changes.push(Change::Power(power));
     }
 }
-
-fn tag(record: &Record) -> Name {
-    Name::Owned(record.tag.to_string())
-}
-
-/// Returns the body's fields, with `Term` and `Key` renamed for the viewer. Tokens are omitted,
-/// because the event's cause replaces them.
-fn fields(record: &Record, action: Option<&Action>) -> Vec<crate::run::Field> {
-    let body: Option<Fields> = serde_json::from_str(&record.body).ok();
-    let mut event = Event::new(0, NodeId(0), "").with("trace", record.trace_id.to_string());
-    for (name, value) in body.into_iter().flat_map(|it| it.0).filter(|(name, _)| name != "Token") {
-        let value = readable(&name, action).map_or(value, Json::String);
-        let name = match name.as_str() {
-            "Term" => Name::Borrowed("term"),
-            "Key" => Name::Borrowed("key"),
-            _ => Name::Owned(name),
-        };
-        event = event.with(name, value_of(value));
-    }
-    event.fields
-}
-
-/// Returns the text for a field whose recorded form is hard to read.
-fn readable(field: &str, action: Option<&Action>) -> Option<String> {
-    match (field, action?) {
-        ("View", Action::NewClusterView { view }) => Some(readable_view(view)),
-        (
-            "Entries",
-            Action::AppendEntriesRequestSent(request) | Action::AppendEntriesRequestRecvd(request),
-        ) => {
-            let entries = request.entries.iter();
-            let texts = entries.map(|entry| format!("{}. {}", entry.index, entry.command.text()));
-            Some(texts.collect::<Vec<_>>().join(", "))
-        }
-        _ => None,
-    }
-}
-
-/// The fields of an object, in the order in which they were written.
-struct Fields(Vec<(String, Json)>);
-
-impl<'de> Deserialize<'de> for Fields {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_map(FieldsVisitor)
-    }
-}
-
-struct FieldsVisitor;
-
-impl<'de> de::Visitor<'de> for FieldsVisitor {
-    type Value = Fields;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
-        let mut fields = Vec::new();
-        while let Some(field) = map.next_entry()? {
-            fields.push(field);
-        }
-        Ok(Fields(fields))
-    }
-}
-
-fn value_of(value: Json) -> Value {
-    match value {
-        Json::Number(number) if number.is_u64() => {
-            Value::Number(number.as_u64().unwrap_or_default())
-        }
-        Json::String(text) => Value::Text(truncate(&text)),
-        other => Value::Text(truncate(&other.to_string())),
-    }
-}
-
-fn truncate(text: &str) -> Arc<str> {
-    match text.char_indices().nth(VALUE_CHARS_MAX) {
-        Some((end, _)) => format!("{}…", &text[..end]).into(),
-        None => text.into(),
-    }
-}
-
-const VALUE_CHARS_MAX: usize = 400;

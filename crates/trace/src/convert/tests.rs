@@ -61,7 +61,7 @@ fn trace() -> Log {
 /// Causes, states, operations and delivery statuses are derived from the records.
 #[test]
 fn traces_become_runs() {
-    let run = run_of_log(&trace(), "a trace").unwrap();
+    let run = run_of_log(trace(), "a trace").unwrap();
     assert_eq!(run.check(), Ok(()));
     assert_eq!(run.clock, Clock::Logical);
     let nodes: Vec<_> = run.nodes.iter().map(|node| (node.name.as_str(), node.kind)).collect();
@@ -99,7 +99,7 @@ fn accepted(term: u64, index: u64) -> Action {
 fn log_after(actions: &[Action]) -> Vec<(u64, u64)> {
     let mut server = Tracer::new("server1");
     let records = actions.iter().map(|action| server.record(1, action)).collect();
-    let run = run_of_log(&Log::from_records(records), "").unwrap();
+    let run = run_of_log(Log::from_records(records), "").unwrap();
     let mut log = Vec::new();
     for change in run.events.iter().flat_map(|event| &event.changes) {
         match change {
@@ -151,7 +151,7 @@ fn causes_are_derived_from_clocks_without_tokens() {
     let text = "(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)\n\na {\"a\":1}\nasks\nb {\"a\":1, \
                 \"b\":1}\nanswers\nc {\"a\":1, \"b\":1, \"c\":1}\nhears\n";
     let log = Log::read(text.as_bytes()).unwrap();
-    let run = run_of_log(&log, "").unwrap();
+    let run = run_of_log(log, "").unwrap();
     let causes: Vec<_> = run.events.iter().map(|event| event.cause).collect();
     assert_eq!(causes, [None, Some(EventId(0)), Some(EventId(1))]);
     let depths: Vec<_> = run.events.iter().map(|event| event.at).collect();
@@ -166,7 +166,7 @@ fn broken_rules_become_violations() {
     let mut other = Tracer::resume("server2", own.unwrap().clock.clone());
     let again = other.record(9, &twice.action().unwrap());
     log = Log::from_records(log.records.into_iter().chain([again]).collect());
-    let run = run_of_log(&log, "").unwrap();
+    let run = run_of_log(log, "").unwrap();
     assert_eq!(run.violations.len(), 1);
     assert_eq!(run.violations[0].check.as_ref(), "committed-once");
 }
@@ -179,7 +179,7 @@ fn replaced_leader_is_silent_until_its_exit_is_known() {
     let mut server = Tracer::new("server1");
     let mut records = vec![server.record(1, &start), server.record(1, &leads(1, 1))];
     let down = |records: &[Record]| {
-        let run = run_of_log(&Log::from_records(records.to_vec()), "").unwrap();
+        let run = run_of_log(Log::from_records(records.to_vec()), "").unwrap();
         assert_eq!(run.check(), Ok(()));
         assert_eq!(run.events.len(), records.len(), "no event is added");
         let changes = run.events.iter().flat_map(|event| &event.changes);
@@ -191,7 +191,7 @@ fn replaced_leader_is_silent_until_its_exit_is_known() {
     let mut other = Tracer::new("server2");
     records.extend([1, 2, 3].map(|term| other.record(1, &leads(2, term))));
     assert_eq!(down(&records), None);
-    let run = run_of_log(&Log::from_records(records.clone()), "").unwrap();
+    let run = run_of_log(Log::from_records(records.clone()), "").unwrap();
     assert!(run.events[1].changes.contains(&Change::Power(Power::Silent)));
     records.extend([server.create_trace(2), server.record(2, &start)]);
     assert_eq!(down(&records), Some(1), "the server is down until its restart");
@@ -232,15 +232,16 @@ fn runs_become_traces() {
     assert_eq!(log.records[0].body.as_ref(), r#"{"What":"all \"links\""}"#);
     assert_eq!(log.records[1].clock.to_string(), r#"{"server1":1, "world":1}"#);
     assert_eq!(log, log_of_run(&run), "the conversion is deterministic");
-    let again = run_of_log(&Log::read(log.to_json_lines().as_bytes()).unwrap(), "").unwrap();
+    let again = run_of_log(Log::read(log.to_json_lines().as_bytes()).unwrap(), "").unwrap();
     assert_eq!(again.check(), Ok(()));
 }
 
 #[test]
 fn perfetto_export_is_json_with_an_arrow_per_message() {
-    let run = run_of_log(&trace(), "a \"trace\"").unwrap();
-    let text = crate::perfetto::write(&run);
-    let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+    let run = run_of_log(trace(), "a \"trace\"").unwrap();
+    let mut text = Vec::new();
+    crate::perfetto::write(&run, &mut text).unwrap();
+    let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
     let events = json["traceEvents"].as_array().unwrap();
     let count = |ph: &str| events.iter().filter(|event| event["ph"] == ph).count();
     assert_eq!((count("X"), count("s"), count("f")), (run.events.len(), 3, 3));
@@ -250,7 +251,7 @@ fn perfetto_export_is_json_with_an_arrow_per_message() {
 
 #[test]
 fn text_has_a_line_for_each_event() {
-    let run = run_of_log(&trace(), "a trace").unwrap();
+    let run = run_of_log(trace(), "a trace").unwrap();
     let text = crate::text::write(&run);
     assert!(text.contains("server1 AppendEntriesRequestSent trace=9 term=2 LeaderId=1"), "{text}");
     assert!(text.contains("(lost)"));

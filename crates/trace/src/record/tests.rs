@@ -1,5 +1,7 @@
 //! Tests for parsing traces of other programs, and for error positions.
 
+use std::io::Read as _;
+
 use super::*;
 use crate::tracer::Tracer;
 
@@ -22,7 +24,8 @@ fn json_lines_round_trip() {
 fn names_with_escapes_and_unsorted_clocks_are_parsed() {
     let line = |clock: &str| LINE.replace("{\"server1\":2}", clock).replace("server1", r#"a\"b"#);
     let text = [r#"{"z":1,"server1":2,"y":0}"#, r#"{"server1":3,"x":1}"#].map(line).join("\n");
-    let written: Vec<_> = Record::from_json_lines(&text).unwrap().iter().map(Record::to_json).collect();
+    let written: Vec<_> =
+        Record::from_json_lines(&text).unwrap().iter().map(Record::to_json).collect();
     assert_eq!(written, [r#"{"server1":2,"z":1}"#, r#"{"server1":3,"x":1}"#].map(line));
 }
 
@@ -43,6 +46,19 @@ fn errors_report_line_and_column() {
     assert_eq!((log.records.len(), log.cut_short), (1, true));
     assert!(!Log::read(LINE.as_bytes()).unwrap().cut_short, "the final newline is optional");
     assert_eq!(Log::read(b"").unwrap(), Log::default());
+}
+
+#[test]
+fn failed_read_is_not_taken_for_the_end_of_the_file() {
+    struct Failing;
+    impl io::Read for Failing {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            Err(io::Error::other("bad sector"))
+        }
+    }
+    let text = format!("{LINE}\n");
+    let mut input = io::BufReader::new(text.as_bytes().chain(Failing));
+    assert_eq!(Log::read_executions(&mut input).unwrap_err().to_string(), "bad sector");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, fmt};
 use crate::{
     action::Action,
     history::{Cycle, History, Host},
-    record::Log,
+    record::{Log, Record},
 };
 
 mod log;
@@ -134,14 +134,22 @@ const RULES: [Rule; 10] = [
 /// # Errors
 /// [`JudgeError`] if the records cannot be ordered, or come from several clusters.
 pub fn judge(log: &Log) -> Result<Vec<(Rule, Verdict)>, JudgeError> {
-    let facts = Facts::new(log)?;
+    judge_history(log, &History::across_restarts(log))
+}
+
+/// Like [`judge`], with the log's [`History::across_restarts`].
+pub(crate) fn judge_history(
+    log: &Log,
+    history: &History,
+) -> Result<Vec<(Rule, Verdict)>, JudgeError> {
+    let facts = Facts::new(log, history)?;
     facts.check_cluster()?;
     Ok(RULES.iter().map(|rule| (*rule, rule.verdict(&facts))).collect())
 }
 
 impl Rule {
     fn verdict(&self, facts: &Facts<'_>) -> Verdict {
-        let has = |tag: &str| facts.log().records.iter().any(|record| *record.tag == *tag);
+        let has = |tag: &str| facts.log.records.iter().any(|record| *record.tag == *tag);
         if let Some(missing) = self.needs.iter().find(|tag| !has(tag)) {
             return Verdict::NotApplicable { why: format!("no {missing} in this trace") };
         }
@@ -167,22 +175,31 @@ impl Rule {
 
 /// A trace with parsed actions and a causal order.
 struct Facts<'a> {
-    history: History<'a>,
-    actions: Vec<Option<Action>>,
+    log: &'a Log,
+    history: &'a History,
     /// The record numbers, sorted by happens-before.
-    order: Vec<u32>,
+    order: &'a [u32],
+    /// The known actions in that order. Token records are half of a trace and concern only one
+    /// rule, so they are left out.
+    actions: Vec<(u32, Action)>,
 }
 
 impl<'a> Facts<'a> {
-    fn new(log: &'a Log) -> Result<Self, JudgeError> {
-        let history = History::across_restarts(log);
+    fn new(log: &'a Log, history: &'a History) -> Result<Self, JudgeError> {
         let failed = |place: u32| JudgeError::Clocks { line: log.lines[place as usize] };
         if let Some(place) = history.out_of_order() {
             return Err(failed(place));
         }
         let order = history.causal_order().map_err(|Cycle { place }| failed(place))?;
-        let actions = log.records.iter().map(crate::record::Record::action).collect();
-        Ok(Self { history, actions, order })
+        let mut actions =
+            Vec::with_capacity(log.records.iter().filter(|it| !it.is_token()).count());
+        for place in order {
+            let record = &log.records[*place as usize];
+            if !record.is_token() {
+                actions.extend(record.action().map(|action| (*place, action)));
+            }
+        }
+        Ok(Self { log, history, order, actions })
     }
 
     /// Rejects a trace with servers of several clusters. Their records share node names, and would
@@ -194,9 +211,7 @@ impl<'a> Facts<'a> {
         });
         let Some((_, first)) = starts.next() else { return Ok(()) };
         match starts.find(|(_, cluster)| *cluster != first) {
-            Some((place, _)) => {
-                Err(JudgeError::Clusters { line: self.log().lines[place as usize] })
-            }
+            Some((place, _)) => Err(JudgeError::Clusters { line: self.log.lines[place as usize] }),
             None => Ok(()),
         }
     }
@@ -205,7 +220,7 @@ impl<'a> Facts<'a> {
     /// server runs, a restarted process issues no tokens, and a killed one leaves no record at all.
     fn is_partial(&self) -> bool {
         let is_marked = self.each().any(|(_, action)| matches!(action, Action::TraceIncomplete {}));
-        let mut records = (0..).zip(&self.log().records);
+        let mut records = (0..).zip(&self.log.records);
         let starts_late =
             records.any(|(place, record)| self.history.place(place).1 == 1 && record.own() > 1);
         let prev_indexes = self.each().filter_map(|(_, action)| match action {
@@ -216,17 +231,13 @@ impl<'a> Facts<'a> {
         is_marked || starts_late || has_older_entries || self.history.has_dropped_links()
     }
 
-    fn log(&self) -> &'a Log {
-        self.history.log()
-    }
-
-    /// Iterates over all known actions in causal order.
+    /// Iterates over the known actions in causal order, except those of token records.
     fn each(&self) -> impl Iterator<Item = (u32, &Action)> {
-        self.order.iter().filter_map(|place| Some((*place, self.at(*place)?)))
+        self.actions.iter().map(|(place, action)| (*place, action))
     }
 
-    fn at(&self, place: u32) -> Option<&Action> {
-        self.actions[place as usize].as_ref()
+    fn record(&self, place: u32) -> &'a Record {
+        &self.log.records[place as usize]
     }
 
     fn host(&self, place: u32) -> Host {
@@ -238,7 +249,7 @@ impl<'a> Facts<'a> {
     }
 
     fn host_name(&self, host: Host) -> &str {
-        self.history.hosts()[usize::from(host)]
+        &self.history.hosts()[usize::from(host)]
     }
 
     fn before(&self, one: u32, other: u32) -> bool {
@@ -246,7 +257,7 @@ impl<'a> Facts<'a> {
     }
 
     fn finding(&self, places: &[u32], what: String) -> Finding {
-        let lines = places.iter().map(|it| self.log().lines[*it as usize]).collect();
+        let lines = places.iter().map(|it| self.log.lines[*it as usize]).collect();
         Finding { lines, what, missing: Vec::new(), doubt: None }
     }
 
@@ -258,7 +269,7 @@ impl<'a> Facts<'a> {
         until: u32,
         may: impl Fn(&str) -> bool,
     ) -> Vec<(String, u64)> {
-        let clock = |place: u32| &self.log().records[place as usize].clock;
+        let clock = |place: u32| &self.record(place).clock;
         let nodes = clock(until).iter().filter(|(who, _)| may(who));
         let missing = nodes.map(|(who, last)| {
             let known = since.map_or(0, |since| clock(since).get(who));

@@ -30,14 +30,16 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
         let requests = requests(facts);
         let clients: BTreeSet<_> =
             requests.keys().map(|(host, _)| facts.host_name(*host)).collect();
-        for (place, _) in facts.each() {
-            let Some((request, id)) = find_request(facts, &requests, place) else { continue };
+        for (place, action) in facts.each() {
+            let Some((request, id)) = find_request(facts, &requests, place, action) else {
+                continue;
+            };
             let commits = committed.get(id).map_or(&[][..], Vec::as_slice);
             if commits.iter().any(|commit| facts.before(*commit, place)) {
                 continue;
             }
             let Some(Action::Put { client_id, op_id, .. } | Action::Get { client_id, op_id, .. }) =
-                facts.at(*request)
+                facts.record(*request).action()
             else {
                 continue;
             };
@@ -70,13 +72,13 @@ fn requests(facts: &Facts<'_>) -> Requests {
     requests
 }
 
-/// Finds the request that the record `result` answers. Returns `None` for other kinds of records.
+/// Finds the request that the record `result` answers. Returns `None` if its action is no result.
 fn find_request<'a>(
     facts: &Facts<'_>,
     requests: &'a Requests,
     result: u32,
+    action: &Action,
 ) -> Option<&'a (u32, OperationId)> {
-    let action = facts.at(result)?;
     let (Action::PutResultRecvd { op_id, .. } | Action::GetResultRecvd { op_id, .. }) = action
     else {
         return None;
@@ -94,13 +96,12 @@ fn find_request<'a>(
 /// Only that token orders the result after the server's records. A response has none until both
 /// the client and the server have reached the tracing server.
 fn has_response_token(facts: &Facts<'_>, request: u32, result: u32) -> bool {
-    let trace_id = |place: u32| facts.log().records[place as usize].trace_id;
     let own = facts.history.of_host(facts.host(result));
     let start = own.partition_point(|place| facts.before(*place, request));
     let end = own.partition_point(|place| facts.before(*place, result));
-    own[start..end].iter().any(|&place| {
-        let is_receipt = matches!(facts.at(place), Some(Action::ReceiveTokenTrace { .. }));
-        is_receipt && trace_id(place) == trace_id(result)
+    own[start..end].iter().map(|place| facts.record(*place)).any(|record| {
+        let is_in_trace = record.trace_id == facts.record(result).trace_id;
+        is_in_trace && matches!(record.action(), Some(Action::ReceiveTokenTrace { .. }))
     })
 }
 
@@ -161,7 +162,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
             let missing = facts.missing(None, place, |_| true);
             // Ignore puts that happened after the get: they cannot have supplied its value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));
-            let lacks_token = find_request(facts, &requests, place)
+            let lacks_token = find_request(facts, &requests, place, action)
                 .is_some_and(|(request, _)| !has_response_token(facts, *request, place));
             let doubt = if is_known {
                 lacks_token.then_some(NO_RESPONSE_TOKEN)

@@ -121,21 +121,16 @@ pub(super) const TOKEN_WAS_SENT: Rule = Rule {
         let mut generated = BTreeMap::new();
         let mut reported = BTreeSet::new();
         let restarted = restarted(facts);
-        for (place, action) in facts.each() {
-            match action {
-                Action::GenerateTokenTrace { token } => {
-                    generated.insert(token.as_str(), place);
-                }
-                Action::ReceiveTokenTrace { token } => {
-                    let sent = generated.get(token.as_str());
-                    if sent.is_none_or(|sent| !facts.before(*sent, place))
-                        && !is_from_outside(facts, token)
-                        && reported.insert(token)
-                    {
-                        findings.push(unknown_token(facts, place, token, &restarted));
-                    }
-                }
-                _ => {}
+        for &place in facts.order {
+            let record = facts.record(place);
+            let Some(token) = record.token() else { continue };
+            if *record.tag == *"GenerateTokenTrace" {
+                generated.insert(token, place);
+            } else if generated.get(&token).is_none_or(|sent| !facts.before(*sent, place))
+                && !is_from_outside(facts, &token)
+                && reported.insert(token.clone())
+            {
+                findings.push(unknown_token(facts, place, &token, &restarted));
             }
         }
     },
@@ -188,6 +183,5 @@ fn unknown_token(
 /// Whether the token's sender has no records in this trace. Such a token is not a violation,
 /// because the trace may cover only some of the nodes.
 fn is_from_outside(facts: &Facts<'_>, token: &str) -> bool {
-    Token::from_base64(token)
-        .is_ok_and(|token| !facts.history.hosts().contains(&token.sender.as_ref()))
+    Token::from_base64(token).is_ok_and(|token| facts.history.host(&token.sender).is_none())
 }

@@ -69,7 +69,8 @@ impl Scenario {
 
     /// Like `verdict`, but does not require complete clocks.
     fn verdict_with_gaps(&self, rule: Rule) -> Verdict {
-        rule.verdict(&Facts::new(&Log::from_records(self.records.clone())).unwrap())
+        let log = Log::from_records(self.records.clone());
+        rule.verdict(&Facts::new(&log, &History::across_restarts(&log)).unwrap())
     }
 
     /// Simulates a killed node, which loses all but its first `after` records.
@@ -711,8 +712,8 @@ fn cycle_from_reused_numbers_is_judged() {
     assert!(crate::verify::verify(&log)[0].to_string().contains("cycle"));
     let verdicts = judge(&log).unwrap();
     assert!(!verdicts.iter().any(|(_, verdict)| matches!(verdict, Verdict::Broken(_))));
-    assert_eq!(crate::convert::run_of_log(&log, "a trace").unwrap().check(), Ok(()));
-    let window = crate::shiviz::windows(&log, 100).unwrap().remove(0);
+    assert_eq!(crate::convert::run_of_log(log.clone(), "a trace").unwrap().check(), Ok(()));
+    let window = crate::shiviz::windows(&log, 100).unwrap().next().unwrap();
     assert_eq!(crate::verify::verify(&Log::read(window.as_bytes()).unwrap()), []);
 }
 
@@ -729,12 +730,16 @@ fn damaged_traces_are_refused_or_judged() {
     let log = Log::from_records(scenario.records);
     read_mutated(&[log.to_json_lines(), crate::shiviz::write_log(&log)], 1000, |bytes| {
         let Ok(log) = Log::read(bytes) else { return };
-        drop((crate::verify::verify(&log), judge(&log), crate::shiviz::windows(&log, 5)));
+        drop((
+            crate::verify::verify(&log),
+            judge(&log),
+            crate::shiviz::windows(&log, 5).map(Vec::from_iter),
+        ));
         let read_again = Log::read(log.to_json_lines().as_bytes()).unwrap();
         assert_eq!(read_again.records, log.records);
-        if let Ok(run) = crate::convert::run_of_log(&log, "a trace") {
+        if let Ok(run) = crate::convert::run_of_log(log, "a trace") {
             assert_eq!(run.check(), Ok(()));
-            drop((crate::text::write(&run), crate::perfetto::write(&run)));
+            drop((crate::text::write(&run), crate::perfetto::write(&run, &mut std::io::sink())));
         }
     });
 }

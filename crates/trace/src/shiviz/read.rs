@@ -11,19 +11,14 @@
 //! Limitation: the header's regular expression is not evaluated. It only selects the order of the
 //! two parts, so formats with one line per record are rejected.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, iter::Peekable, sync::Arc};
 
 use super::{FOREIGN, HEADER};
 use crate::{
     clock::{Components, Identity, Interner, VectorClock},
+    lines::Line,
     record::{Log, LogError, Record, one_line},
 };
-
-#[derive(Clone, Copy)]
-struct Line<'a> {
-    number: u64,
-    text: &'a str,
-}
 
 /// The line that has a record's host and clock.
 struct HostLine {
@@ -32,42 +27,25 @@ struct HostLine {
     clock: VectorClock,
 }
 
-/// Reads all executions of a log. Returns at least one.
-pub(crate) fn read(text: &str) -> Result<Vec<Log>, LogError> {
-    let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}'));
-    let lines = (1..).zip(lines).map(|(number, text)| Line { number, text });
-    let mut lines: Vec<_> = lines.skip_while(|line| line.text.trim().is_empty()).collect();
-    let header = lines.first().copied().filter(|line| is_header(line.text));
+/// Reads all executions of a log whose first line is not blank. Returns at least one.
+pub(crate) fn read(mut lines: Peekable<impl Iterator<Item = Line>>) -> Result<Vec<Log>, LogError> {
     let mut reader = Reader::default();
-    if let Some(header) = header {
-        reader.is_message_first = read_header(header)?;
-        // The line after the header holds the regular expression that separates executions.
-        reader.has_labels = lines.get(1).is_some_and(|line| line.text.contains("(?<trace>"));
-        lines.drain(..=usize::from(reader.has_labels));
-        // Concatenated logs repeat their header.
-        lines.retain(|line| line.text != header.text);
-    } else {
+    let Some(header) = lines.next_if(|line| is_header(&line.text)) else {
+        let lines: Vec<_> = lines.collect();
         reader.is_message_first = is_message_first(&lines);
-    }
-    for (count, line) in (1..).zip(&lines) {
-        let is_unterminated = count == lines.len() && !text.ends_with('\n');
-        if is_unterminated && reader.is_cut_host_line(*line) {
-            reader.is_cut = true;
-        } else {
-            reader.add(*line)?;
-        }
-    }
-    let executions = reader.finish();
-    let is_cut_record = header.is_some() && executions[0].cut_short;
-    match lines.iter().find(|line| !line.text.trim().is_empty()) {
-        Some(line) if executions[0].records.is_empty() && !is_cut_record => Err(no_record(*line)),
-        _ => Ok(executions),
-    }
+        return reader.read(lines.into_iter());
+    };
+    reader.has_header = true;
+    reader.is_message_first = read_header(&header)?;
+    // The line after the header holds the regular expression that separates executions.
+    reader.has_labels = lines.next_if(|line| line.text.contains("(?<trace>")).is_some();
+    // Concatenated logs repeat their header.
+    reader.read(lines.filter(|line| line.text != header.text))
 }
 
-fn no_record(line: Line<'_>) -> LogError {
+fn no_record(line: u64) -> LogError {
     let what = "a record must have a line with its host and its clock, such as: a {\"a\":1}";
-    LogError { line: line.number, column: 1, what: what.to_owned() }
+    LogError { line, column: 1, what: what.to_owned() }
 }
 
 fn is_header(text: &str) -> bool {
@@ -75,7 +53,7 @@ fn is_header(text: &str) -> bool {
 }
 
 /// Returns whether the header puts the message before the host's line.
-fn read_header(header: Line<'_>) -> Result<bool, LogError> {
+fn read_header(header: &Line) -> Result<bool, LogError> {
     let is_host = |part: &str| {
         part.split_once("(?<host>").is_some_and(|(_, rest)| rest.contains(" (?<clock>"))
     };
@@ -90,12 +68,11 @@ fn read_header(header: Line<'_>) -> Result<bool, LogError> {
 }
 
 /// Detects the order in a log without a header.
-fn is_message_first(lines: &[Line<'_>]) -> bool {
-    let is_host = |line: &Line<'_>| is_host_line(*line);
-    let is_content = |line: &&Line<'_>| !is_padding(line.text) && !is_label(line.text);
+fn is_message_first(lines: &[Line]) -> bool {
+    let is_content = |line: &&Line| !is_padding(&line.text) && !is_label(&line.text);
     let first = lines.iter().find(is_content);
     let last = lines.iter().rfind(is_content);
-    !first.is_some_and(is_host) && last.is_some_and(is_host)
+    !first.is_some_and(is_host_line) && last.is_some_and(is_host_line)
 }
 
 /// Whether a line is blank, or is the timestamp without a host that GoVector writes before the
@@ -113,12 +90,12 @@ fn is_label(text: &str) -> bool {
     text.starts_with("=== ") && text.trim_end().ends_with(" ===")
 }
 
-fn is_host_line(line: Line<'_>) -> bool {
+fn is_host_line(line: &Line) -> bool {
     matches!(read_host(line, &mut Interner::default()), Ok(Some(_)))
 }
 
 /// Parses a host's line. Returns `None` for a line of a message.
-fn read_host(line: Line<'_>, interner: &mut Interner) -> Result<Option<HostLine>, LogError> {
+fn read_host(line: &Line, interner: &mut Interner) -> Result<Option<HostLine>, LogError> {
     let Some(space) = line.text.find(" {") else { return Ok(None) };
     let (head, clock_text) = line.text.split_at(space);
     let head = head.trim();
@@ -154,14 +131,15 @@ fn has_key(clock_text: &str, name: &str) -> bool {
 
 /// Groups lines into records, and records into executions.
 #[derive(Default)]
-struct Reader<'a> {
+struct Reader {
+    has_header: bool,
     is_message_first: bool,
     /// Whether any `=== LABEL ===` starts an execution. Otherwise it is part of a message.
     has_labels: bool,
     is_cut: bool,
     /// The host's line that precedes `message`.
     host: Option<HostLine>,
-    message: Vec<Line<'a>>,
+    message: Vec<Line>,
     /// The number of labels so far.
     section: usize,
     /// The section and execution of each host's last record.
@@ -170,15 +148,38 @@ struct Reader<'a> {
     interner: Interner,
 }
 
-impl<'a> Reader<'a> {
-    fn add(&mut self, line: Line<'a>) -> Result<(), LogError> {
+impl Reader {
+    fn read(mut self, lines: impl Iterator<Item = Line>) -> Result<Vec<Log>, LogError> {
+        let mut first_text_line = None;
+        for line in lines {
+            if !line.is_blank() {
+                first_text_line.get_or_insert(line.number);
+            }
+            if !line.is_terminated && self.is_cut_host_line(&line) {
+                self.is_cut = true;
+            } else {
+                self.add(line)?;
+            }
+        }
+        let has_header = self.has_header;
+        let executions = self.finish();
+        let is_cut_record = has_header && executions[0].cut_short;
+        match first_text_line {
+            Some(line) if executions[0].records.is_empty() && !is_cut_record => {
+                Err(no_record(line))
+            }
+            _ => Ok(executions),
+        }
+    }
+
+    fn add(&mut self, line: Line) -> Result<(), LogError> {
         let follows_host = self.host.is_some() && self.message.is_empty();
-        if !follows_host && self.start_section(line.text) {
+        if !follows_host && self.start_section(&line.text) {
             return Ok(());
         }
         // A message's first line can look like a host's line.
         let is_message = follows_host || (self.is_message_first && self.message.is_empty());
-        let host = if is_message { None } else { read_host(line, &mut self.interner)? };
+        let host = if is_message { None } else { read_host(&line, &mut self.interner)? };
         match host {
             None => self.message.push(line),
             Some(host) if self.is_message_first => {
@@ -194,9 +195,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether the unterminated last line may be the beginning of a host's line.
-    fn is_cut_host_line(&self, line: Line<'_>) -> bool {
+    fn is_cut_host_line(&self, line: &Line) -> bool {
         let follows_host = self.host.is_some() && self.message.is_empty();
-        !follows_host && !line.text.trim().is_empty() && !is_host_line(line)
+        !follows_host && !line.is_blank() && !is_host_line(line)
     }
 
     /// Returns whether `text` is the label of an execution.
@@ -209,7 +210,7 @@ impl<'a> Reader<'a> {
         if !is_per_host && !self.has_labels {
             return false;
         }
-        self.message.pop_if(|line| is_padding(line.text));
+        self.message.pop_if(|line| is_padding(&line.text));
         self.end_record();
         self.section += 1;
         true
@@ -219,9 +220,9 @@ impl<'a> Reader<'a> {
     fn end_record(&mut self) {
         let mut lines = std::mem::take(&mut self.message);
         let Some(HostLine { number, identity, clock }) = self.host.take() else { return };
-        lines.retain(|line| !line.text.trim().is_empty());
+        lines.retain(|line| !line.is_blank());
         let start = lines.first().map_or(number, |line| line.number.min(number));
-        let texts: Vec<_> = lines.iter().map(|line| line.text).collect();
+        let texts: Vec<_> = lines.iter().map(|line| line.text.as_str()).collect();
         let (trace_id, tag, body) = read_message(&texts.join(" "), &mut self.interner);
         let execution = self.execution_of(&identity);
         let record = Record { identity, trace_id, tag, body, clock };
@@ -242,7 +243,7 @@ impl<'a> Reader<'a> {
     }
 
     fn finish(mut self) -> Vec<Log> {
-        let has_message = self.message.iter().any(|line| !line.text.trim().is_empty());
+        let has_message = self.message.iter().any(|line| !line.is_blank());
         let is_cut = match self.is_message_first {
             true => has_message,
             false => self.host.is_some() && self.message.is_empty(),

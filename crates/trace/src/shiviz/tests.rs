@@ -5,6 +5,10 @@ use crate::tracer::Tracer;
 
 const HEADER_EVENT_FIRST: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
+fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
+    super::windows(log, events_max).map(Vec::from_iter)
+}
+
 const GOLDEN: &str = "(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)
 
 coord {\"coord\":1}
@@ -137,7 +141,7 @@ fn executions(bytes: impl AsRef<[u8]>) -> Vec<String> {
         let line = |record: &Record| format!("{}: {}", record.identity, foreign_text(&record.body));
         log.records.iter().map(line).collect::<Vec<_>>().join(" | ")
     };
-    Log::read_executions(bytes.as_ref()).unwrap().iter().map(describe).collect()
+    Log::read_executions(&mut bytes.as_ref()).unwrap().unwrap().iter().map(describe).collect()
 }
 
 const A1: &str = r#"a {"a":1}"#;
@@ -264,7 +268,7 @@ fn generated_keys_and_values_stay_on_their_line() {
     let read = Log::read(written.as_bytes()).unwrap();
     assert_eq!(read.records.iter().filter_map(Record::action).collect::<Vec<_>>(), puts);
 
-    let run = crate::convert::run_of_log(&log, "").unwrap();
+    let run = crate::convert::run_of_log(log, "").unwrap();
     let listing = crate::text::write(&run).replace('\n', "");
     assert!(!listing.contains(char::is_control));
     assert_eq!(crate::text::write(&run).lines().count(), 4 + 2 * puts.len());

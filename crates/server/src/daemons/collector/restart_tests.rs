@@ -89,7 +89,7 @@ impl TracingServer {
         for (_, verdict) in judged {
             assert!(!matches!(verdict, Verdict::Broken(_)), "seed {seed}: {verdict:?}");
         }
-        windows(&log, 1000).unwrap().iter().for_each(|window| drop(assert_valid(window)));
+        windows(&log, 1000).unwrap().for_each(|window| drop(assert_valid(&window)));
     }
 }
 

@@ -85,7 +85,7 @@ fn omitting_tokens_keeps_the_causal_order() {
         let pairs = causal_pairs(&log);
         let live = write_live(&log.records, true);
         log.omit_tokens();
-        let window = windows(&log, 100).unwrap().remove(0);
+        let window = windows(&log, 100).unwrap().next().unwrap();
         let converted = read_valid(window.strip_prefix(HEADER).unwrap());
         for written in [live, converted] {
             assert!(!written.records.iter().any(Record::is_token), "seed {seed}");
