@@ -264,9 +264,17 @@ impl Leader {
         }
     }
 
+    /// Handles a follower's read index request of this term.
     pub(crate) fn on_read_request(&mut self, core: &mut Core, member: MemberId, context: u64) {
-        if self.reads.has_room() {
-            self.reads.push(Reader::Remote { member, context });
+        let reader = Reader::Remote { member, context };
+        // The request proves that its sender was still in this term after its reads had arrived,
+        // just as a response to a heartbeat would.
+        let is_confirmed =
+            quorum::reached(core.members(), |voter| voter == core.id() || voter == member);
+        if is_confirmed && self.has_committed(core) {
+            serve(core, reader, core.commit);
+        } else if self.reads.has_room() {
+            self.reads.push(reader);
         } else {
             core.ignore(member, "ReadRequest", IgnoreReason::WindowFull);
         }

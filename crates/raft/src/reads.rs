@@ -2,6 +2,7 @@
 //!
 //! A read can be served at the commit index of its arrival once a majority has confirmed the leader
 //! after that arrival. All reads that are waiting when a heartbeat is sent share its round.
+//! A follower's reads need no round if that follower and the leader form a quorum.
 //!
 //! Invariants:
 //! - a leader uses each round number once, and a term has one leader, so a response confirms
