@@ -103,7 +103,8 @@ pub(crate) struct PeerConfig {
     pub(crate) listen: SocketAddr,
     /// The initial peers.
     pub(crate) peers: Peers,
-    /// Time between pings on a control connection. Bulk connections are pinged a tenth as often.
+    /// The longest time between pings on a control connection. For bulk connections, it is ten
+    /// times as long.
     pub(crate) ping_interval: Duration,
     /// The time without a response after which a control connection is considered dead. Bulk
     /// connections get ten times as long, because a ping waits behind the preceding frame.

@@ -2,16 +2,13 @@
 //!
 //! Invariant: a blocked write delays no timeout.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Instant,
-};
+use std::sync::Arc;
 
 use futures::{StreamExt as _, stream::SplitStream};
-use tokio::{sync::Notify, time};
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::{
@@ -19,7 +16,7 @@ use super::{
     dial::{DialError, Socket},
     frame::ConnectionKind,
     link::Peer,
-    ping,
+    ping::{Ping, Progress},
     writer::{SharedWriter, Writer},
 };
 
@@ -27,19 +24,16 @@ struct Outgoing<'a> {
     net: &'a Net,
     peer: &'a Peer,
     kind: ConnectionKind,
-    began: Instant,
-    /// The bytes that the socket has transferred.
-    moved: Arc<AtomicU64>,
+    progress: Progress,
     ping_due: Notify,
 }
 
 /// Opens the queue, serves the connection until it fails, and returns the reason.
 pub(super) async fn run(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Socket) -> DialError {
-    let moved = socket.get_ref().moved();
-    let connection =
-        Outgoing { net, peer, kind, began: Instant::now(), moved, ping_due: Notify::new() };
+    let progress = Progress::new(socket.get_ref().moved());
     let (sink, messages) = socket.split();
-    let writer = Writer::shared(sink);
+    let writer = Writer::shared(sink, progress.clone(), net.config.ping_interval_on(kind));
+    let connection = Outgoing { net, peer, kind, progress, ping_due: Notify::new() };
     peer.outgoing_up(kind, Arc::clone(&writer));
     tokio::select! {
         biased;
@@ -54,10 +48,7 @@ impl Outgoing<'_> {
             // Biased, so that a busy queue does not delay a ping.
             let written = tokio::select! {
                 biased;
-                () = self.ping_due.notified() => {
-                    let mut writer = writer.lock().await;
-                    writer.ping(ping::payload(self.began.elapsed())).await
-                }
+                () = self.ping_due.notified() => writer.lock().await.ping().await,
                 () = self.peer.queue(self.kind).arrived() => {
                     writer.lock().await.write_batch(self.peer, self.kind).await
                 }
@@ -71,13 +62,13 @@ impl Outgoing<'_> {
     /// Schedules pings and reads pongs, until the peer closes the connection or is silent.
     async fn monitor(&self, mut messages: SplitStream<Socket>) -> DialError {
         let Self { net, peer, kind, .. } = *self;
-        let mut ticks = time::interval(net.config.ping_interval_on(kind));
-        ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let ping_interval = net.config.ping_interval_on(kind);
+        let mut ping_at = Instant::now();
         // The time of the oldest unanswered ping, and the bytes written before it.
         let mut unanswered: Option<(Instant, u64)> = None;
         // The number of bytes that the peer is known to have received.
-        let mut received = self.moved.load(Ordering::Relaxed);
-        let mut answered_at = time::Instant::now();
+        let mut received = self.progress.moved_bytes();
+        let mut answered_at = Instant::now();
         let mut control_failed = std::pin::pin!(peer.control_failed.notified());
         // A bulk connection probably shares the fate of the control connection, and so gets its
         // timeout. Only one that is transferring data gets pongs often enough to survive that.
@@ -89,10 +80,16 @@ impl Outgoing<'_> {
                 message = messages.next() => match message {
                     Some(Ok(Message::Pong(pong))) => {
                         if let Some((_, written)) = unanswered.take() {
-                            received = written;
+                            received = received.max(written);
                         }
-                        answered_at = time::Instant::now();
-                        self.on_pong(&pong);
+                        answered_at = Instant::now();
+                        let ping = self.progress.decode_pong(pong);
+                        if let Some(ping) = &ping {
+                            // A ping that the writer has sent early replaces the next one.
+                            ping_at = ping_at.max(ping.sent_at + ping_interval);
+                            received = received.max(ping.moved_bytes);
+                        }
+                        self.on_pong(ping);
                         if is_suspect && peer.has_control() {
                             is_suspect = false;
                             control_failed.set(peer.control_failed.notified());
@@ -109,8 +106,9 @@ impl Outgoing<'_> {
                 () = time::sleep_until(answered_at + net.config.silence_max), if is_suspect => {
                     return DialError::ControlFailed;
                 }
-                _ = ticks.tick() => {
-                    let moved = self.moved.load(Ordering::Relaxed);
+                () = time::sleep_until(ping_at) => {
+                    ping_at = Instant::now() + ping_interval;
+                    let moved = self.progress.moved_bytes();
                     let (sent, written) = *unanswered.get_or_insert_with(|| (Instant::now(), moved));
                     if sent.elapsed() >= net.config.ping_timeout(kind, written - received) {
                         return DialError::Unresponsive(net.config.silence_timeout(kind));
@@ -121,11 +119,12 @@ impl Outgoing<'_> {
         }
     }
 
-    fn on_pong(&self, pong: &[u8]) {
+    fn on_pong(&self, ping: Option<Ping>) {
         if self.kind == ConnectionKind::Bulk {
             return;
         }
-        if let Some(took) = ping::round_trip(pong, self.began.elapsed()) {
+        if let Some(ping) = ping {
+            let took = ping.sent_at.elapsed();
             self.peer.round_trips.observe(took);
             self.peer.recent_round_trips.observe(took);
         }

@@ -3,21 +3,25 @@
 //! Waking the connection's task costs more than a small write, so the thread that queued the frames
 //! tries the write itself. The task handles large batches, a full socket, and errors.
 //!
+//! A ping that is nearly due joins a batch. Pings of their own would wake both servers, and cost an
+//! idle cluster more than its heartbeats do.
+//!
 //! Invariants:
 //! - frames leave the queue only while the [`Writer`] is locked, so they stay in order;
 //! - [`flush`] never waits for the socket, and wakes the task unless it has written everything.
 
-use std::{collections::VecDeque, future::poll_fn, sync::Arc};
+use std::{collections::VecDeque, future::poll_fn, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, SinkExt as _, stream::SplitSink};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::{
     dial::Socket,
     frame::{ConnectionKind, seal},
     link::Peer,
+    ping::Progress,
 };
 
 /// Bytes taken from the queue for one flush: large enough to amortise the system call, small enough
@@ -39,15 +43,38 @@ pub(super) struct Writer {
     number: u64,
     /// An error in [`flush`], which the task has yet to receive.
     failure: Option<Error>,
+    progress: Progress,
+    pinged_at: Instant,
+    /// The time after a ping from which the next one joins a batch.
+    early_ping_delay: Duration,
 }
 
 impl Writer {
-    pub(super) fn shared(sink: SplitSink<Socket, Message>) -> SharedWriter {
-        Arc::new(Mutex::new(Self { sink, batch: VecDeque::new(), number: 0, failure: None }))
+    pub(super) fn shared(
+        sink: SplitSink<Socket, Message>,
+        progress: Progress,
+        ping_interval: Duration,
+    ) -> SharedWriter {
+        Arc::new(Mutex::new(Self {
+            sink,
+            batch: VecDeque::new(),
+            number: 0,
+            failure: None,
+            progress,
+            pinged_at: Instant::now(),
+            early_ping_delay: ping_interval * 3 / 4,
+        }))
     }
 
-    pub(super) async fn ping(&mut self, payload: Bytes) -> Result<(), Error> {
-        self.sink.send(Message::Ping(payload)).await
+    pub(super) async fn ping(&mut self) -> Result<(), Error> {
+        self.buffer_ping().await?;
+        self.sink.flush().await
+    }
+
+    async fn buffer_ping(&mut self) -> Result<(), Error> {
+        self.sink.feed(Message::Ping(self.progress.encode_ping())).await?;
+        self.pinged_at = Instant::now();
+        Ok(())
     }
 
     /// Writes one batch, and wakes the task if more is queued. If the future is dropped, the next
@@ -59,6 +86,10 @@ impl Writer {
     ) -> Result<(), Error> {
         if let Some(error) = self.failure.take() {
             return Err(error);
+        }
+        // The ping goes first, so that its round trip does not include the batch.
+        if self.pinged_at.elapsed() >= self.early_ping_delay {
+            self.buffer_ping().await?;
         }
         if self.batch.is_empty() {
             self.batch = peer.queue(kind).take(BATCH_SIZE_BYTES_MAX).into();

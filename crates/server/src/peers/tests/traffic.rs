@@ -104,6 +104,32 @@ async fn unresponsive_peer_is_disconnected() {
     a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
 }
 
+/// On a busy connection, all pings join frames. Their pongs must acknowledge the bytes before them,
+/// or the timeout would grow as if those bytes were still queued. The times are virtual.
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
+async fn silence_after_steady_traffic_is_detected_in_the_usual_time() {
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let proxy = Proxy::start(b_at).await;
+    let ping_interval = Duration::from_millis(250);
+    let silence_max = Duration::from_secs(1);
+    let usual = |config| PeerConfig { ping_interval, silence_max, ..config };
+    let mut a = start(a, usual(config(A, &[(B, proxy.address)])));
+    let _b = start(b, usual(config(B, &[(A, a_at)])));
+    a.connected(B).await;
+    let payload = Bytes::from(vec![7; 16 << 10]);
+    for _ in 0..100 {
+        a.send_on(B, ConnectionKind::Control, &payload).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(a.net.counts()[&B].connected);
+    proxy.freeze();
+    let frozen_at = tokio::time::Instant::now();
+    a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
+    let took = frozen_at.elapsed();
+    assert!(silence_max <= took && took <= silence_max + 2 * ping_interval, "{took:?}");
+}
+
 /// A frame that takes longer than the silence timeout still arrives, because its bytes keep
 /// flowing. It is resent if a busy machine has caused a disconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
