@@ -149,7 +149,7 @@ impl Service {
         let deadline = Instant::now() + self.0.request_timeout;
         loop {
             let pending = self.0.driver.request(0, |_| ClientRequest::Transfer { to });
-            let outcome = tokio::time::timeout_at(deadline, outcome(pending, Certainty::Unknown));
+            let outcome = outcome(deadline, pending, Certainty::Unknown);
             let refusal = match outcome.await.map_err(|_| membership::transfer_too_long())?? {
                 Outcome::Transferred(Ok(_)) => return Ok(()),
                 Outcome::Transferred(Err(refusal)) => refusal,

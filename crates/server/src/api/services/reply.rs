@@ -1,7 +1,7 @@
 //! Waits for the core's reply to a request, and extracts the variant that the request expects.
 
 use kvraft_replica::{Failure, Outcome, Reply};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, error::Elapsed, timeout_at};
 use tonic::Status;
 
 use crate::{
@@ -21,36 +21,44 @@ macro_rules! expect_reply {
 }
 pub(super) use expect_reply;
 
-/// Waits for the outcome of a submitted request. An overloaded driver is reported as
-/// [`Failure::Busy`]. `certainty` applies if no reply arrives.
+/// Waits until `deadline` for the outcome of a submitted request. An overloaded driver is reported
+/// as [`Failure::Busy`]. `certainty` applies if the server stops before it replies.
 pub(super) async fn outcome(
+    deadline: Instant,
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
-) -> Result<Outcome, Status> {
-    let Ok(mut pending) = pending else { return Ok(Outcome::Failed(Failure::Busy)) };
-    let reply = wait_for_reply(&mut pending).await.ok_or_else(|| errors::stopped(certainty))?;
+) -> Result<Result<Outcome, Status>, Elapsed> {
+    let Ok(mut pending) = pending else { return Ok(Ok(Outcome::Failed(Failure::Busy))) };
+    let Some(reply) = wait_for_reply(deadline, &mut pending).await? else {
+        return Ok(Err(errors::stopped(certainty)));
+    };
     CallContext::on_reply(reply.index);
-    Ok(reply.outcome)
+    Ok(Ok(reply.outcome))
 }
 
-async fn wait_for_reply(pending: &mut Pending<'_>) -> Option<Reply> {
-    // Most requests end before they become redirectable, and so cost the core no further input.
-    if let Some(from) = CallContext::redirectable_from() {
+async fn wait_for_reply(
+    deadline: Instant,
+    pending: &mut Pending<'_>,
+) -> Result<Option<Reply>, Elapsed> {
+    // Most requests end before they become redirectable. They need only one timer, and cost the
+    // core no further input.
+    if let Some(from) = CallContext::redirectable_from().filter(|from| *from < deadline) {
         if let Ok(reply) = timeout_at(from, pending.reply()).await {
-            return reply;
+            return Ok(reply);
         }
         pending.mark_redirectable();
     }
-    pending.reply().await
+    timeout_at(deadline, pending.reply()).await
 }
 
-/// Like [`outcome`], with a deadline. Also records whether the request may have had an effect.
+/// Like [`outcome`], with an error for a timeout. Also records whether the request may have had an
+/// effect.
 pub(super) async fn outcome_by(
     deadline: Instant,
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
 ) -> Result<Outcome, Status> {
-    let outcome = timeout_at(deadline, outcome(pending, certainty)).await;
+    let outcome = outcome(deadline, pending, certainty).await;
     let is_rejected = matches!(
         outcome,
         Ok(Ok(Outcome::Failed(_) | Outcome::Done(Err(_)) | Outcome::Changed(Err(_))))
