@@ -40,8 +40,9 @@ const BATCH_SIZE_BYTES: usize = 256 << 10;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The idle time that a node can save up. Each [`BATCH_INTERVAL`] of it pays for a batch without
-/// delay, so the records of occasional requests are sent at once.
-const BURST_CREDIT_MAX: Duration = Duration::from_secs(1);
+/// delay. A script of a few hundred requests thus never waits, and a server that is killed during
+/// that script has sent its last records.
+const BURST_CREDIT_MAX: Duration = Duration::from_secs(20);
 
 /// The task that sends records. Dropping it stops the task, after a last flush in the background.
 #[derive(Debug)]
@@ -264,7 +265,7 @@ mod tests {
         let mut now = Instant::now();
         let mut pacer = Pacer::new(now);
         for _ in 0..2 {
-            for _ in 0..50 {
+            for _ in 0..1000 {
                 assert_eq!(pacer.admit(now), None);
             }
             for _ in 0..1000 {
