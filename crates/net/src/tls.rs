@@ -18,6 +18,7 @@ mod credentials;
 mod expiry;
 mod files;
 mod https;
+mod key_exchange;
 mod profile;
 mod rejection;
 mod reload;
@@ -42,9 +43,8 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
 };
-use tokio_rustls::{TlsAcceptor, TlsConnector, rustls::pki_types::ServerName};
+use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
-use self::{certificate::Certificate, credentials::Credentials, verifier::Verifier};
 pub use self::{
     client_certificate::ClientCertificate,
     credentials::generate_certificate,
@@ -58,6 +58,7 @@ pub use self::{
     stream::Stream,
     versions::TlsVersion,
 };
+use self::{credentials::Credentials, verifier::Verifier};
 
 /// Longest time that a handshake may take.
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -99,9 +100,12 @@ impl Acceptor {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let verifier = self.0.verifier(None);
-        let config = self.0.server_config(Arc::clone(&verifier)).map_err(io::Error::other)?;
-        let stream =
-            complete(&verifier, TlsAcceptor::from(Arc::new(config)).accept(stream)).await?;
+        let handshake = async {
+            let (start, shares) = key_exchange::read_client_hello(stream).await?;
+            let config = self.0.server_config(Arc::clone(&verifier), &shares);
+            start.into_stream(Arc::new(config.map_err(io::Error::other)?)).await
+        };
+        let stream = complete(&verifier, handshake).await?;
         let presented = verifier.accepted();
         let presented = presented.map(|it| ClientCertificate::new(it.clone(), self.0.is_own(it)));
         Ok((Stream::open(stream), presented))
@@ -149,9 +153,7 @@ impl Connector {
         let config = self.0.client_config(Arc::clone(&verifier)).map_err(io::Error::other)?;
         let handshake = TlsConnector::from(Arc::new(config)).connect(server_name(address)?, stream);
         let stream = complete(&verifier, handshake).await?;
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let expiry = presented.and_then(|der| Certificate::parse(der)).as_ref().map(Expiry::of);
-        Ok((Stream::open(stream), expiry))
+        Ok((Stream::open(stream), verifier.accepted().map(Expiry::of)))
     }
 }
 

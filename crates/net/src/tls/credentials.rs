@@ -18,6 +18,7 @@ use crate::tls::{
     TlsError, TlsSettings,
     certificate::Certificate,
     files,
+    key_exchange::KeyShares,
     reload::Reloading,
     revocation::RevocationLists,
     verifier::{TrustedCas, Verifier},
@@ -100,8 +101,14 @@ impl Credentials {
         Arc::new(Verifier::new(cas, self.revocations.current(), allowed_cn, host))
     }
 
-    pub(crate) fn server_config(&self, verifier: Arc<Verifier>) -> Result<ServerConfig, TlsError> {
-        let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.parameters.provider))
+    pub(crate) fn server_config(
+        &self,
+        verifier: Arc<Verifier>,
+        shares: &KeyShares,
+    ) -> Result<ServerConfig, TlsError> {
+        let mut provider = CryptoProvider::clone(&self.parameters.provider);
+        shares.narrow(&mut provider.kx_groups);
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&self.parameters.versions)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(self.resolver().ok_or(TlsError::Nothing)?);

@@ -13,9 +13,13 @@ use rcgen::{
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, duplex};
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::sign::{CertifiedKey, SingleCertAndKey},
+};
 
 use super::*;
+use crate::tls::{certificate::Certificate, key_exchange::KeyShares};
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
@@ -177,7 +181,8 @@ async fn certificate_without_its_key_is_rejected() {
         let (accepted, _) = tokio::join!(acceptor.accept(near), connecting);
         assert_contains(&accepted.unwrap_err().to_string(), "BadSignature");
 
-        let mut server = honest.server_config(honest.verifier(None)).unwrap();
+        let mut server =
+            honest.server_config(honest.verifier(None), &KeyShares::default()).unwrap();
         server.cert_resolver = stolen.clone();
         let connector = Connector::new(&settings, &[]).unwrap();
         let (near, far) = duplex(1 << 16);
