@@ -12,6 +12,7 @@
 //! As in etcd, an established connection stays open when its certificate is revoked or expires.
 
 mod certificate;
+mod certificate_cache;
 mod chain;
 mod client_certificate;
 mod credentials;

@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{
 use crate::tls::{
     TlsVersion,
     certificate::{Certificate, quote},
+    certificate_cache::CertificateCache,
     chain,
     profile::Purpose,
     rejection::{Reason, Rejection, explain},
@@ -30,12 +31,14 @@ pub(crate) struct TrustedCas {
     certificates: Vec<Certificate>,
     /// The CAs' names, which are sent to clients so that they can choose a matching certificate.
     subjects: Vec<DistinguishedName>,
+    /// The certificates of recent chains that led to these CAs.
+    parsed: CertificateCache,
 }
 
 impl TrustedCas {
     pub(crate) fn new(certificates: Vec<Certificate>) -> Self {
         let subjects = certificates.iter().map(|ca| ca.subject.clone().into()).collect();
-        Self { certificates, subjects }
+        Self { certificates, subjects, parsed: CertificateCache::default() }
     }
 }
 
@@ -89,7 +92,7 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
     ) -> Result<Certificate, Rejection> {
         let presented = std::iter::once(&leaf[..]).chain(intermediates.iter().map(|der| &der[..]));
-        let presented: Option<Vec<_>> = presented.map(Certificate::parse).collect();
+        let presented: Option<Vec<_>> = presented.map(|der| self.parse(der)).collect();
         let presented = presented.ok_or_else(Rejection::malformed)?;
         let leaf = &presented[0];
         let intermediates = &presented[1..];
@@ -97,6 +100,7 @@ impl Verifier {
         if let Some(cas) = &self.cas {
             let purpose = if self.host.is_some() { Purpose::Server } else { Purpose::Client };
             chain = chain::find(leaf, intermediates, &cas.certificates, purpose)?;
+            presented.iter().for_each(|certificate| cas.parsed.insert(certificate));
             self.host.as_ref().map_or(Ok(()), |host| check_host(leaf, host))?;
         }
         let revocations = self.revocations.as_ref().map_err(|error| {
@@ -106,6 +110,11 @@ impl Verifier {
         revocations.check(&presented, &chain)?;
         check_common_name(leaf, &self.allowed_cn)?;
         Ok(leaf.clone())
+    }
+
+    fn parse(&self, der: &[u8]) -> Option<Certificate> {
+        let cached = self.cas.as_ref().and_then(|cas| cas.parsed.get(der));
+        cached.or_else(|| Certificate::parse(der))
     }
 
     fn verify_signature(
