@@ -7,12 +7,13 @@
 
 use std::{
     fmt::{self, Arguments, Formatter},
-    io::{self, ErrorKind, Write as _},
+    io::{self, BufWriter, ErrorKind, StdoutLock, Write},
     process,
     sync::atomic::{AtomicBool, Ordering},
 };
 
 use anyhow::{Context as _, Result};
+use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use serde::Serialize;
 
 macro_rules! print {
@@ -50,6 +51,8 @@ pub(crate) struct Output {
     pub(crate) write_out: WriteOut,
 }
 
+const BUFFER_SIZE_BYTES: usize = 64 << 10;
+
 static IS_STREAM: AtomicBool = AtomicBool::new(false);
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
@@ -81,6 +84,14 @@ pub(crate) fn print(bytes: &[u8]) -> Result<()> {
     check_written(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
 
+/// Like [`print()`], for output that is too large to build in memory first.
+pub(crate) fn print_with(
+    write: impl FnOnce(&mut BufWriter<StdoutLock<'_>>) -> io::Result<()>,
+) -> Result<()> {
+    let mut stdout = BufWriter::with_capacity(BUFFER_SIZE_BYTES, io::stdout().lock());
+    check_written(write(&mut stdout).and_then(|()| stdout.flush()))
+}
+
 /// Converts the result of a write to standard output. A broken pipe fails only a stream.
 pub(crate) fn check_written(outcome: io::Result<()>) -> Result<()> {
     match outcome {
@@ -94,9 +105,24 @@ pub(crate) fn check_written(outcome: io::Result<()>) -> Result<()> {
 
 /// Serializes `value` as one line of JSON.
 pub(crate) fn json_line(value: &impl Serialize) -> Result<Vec<u8>> {
-    let mut line = serde_json::to_vec(value).context("writing JSON")?;
-    line.push(b'\n');
+    let mut line = Vec::new();
+    write_json_line(&mut line, value).context("writing JSON")?;
     Ok(line)
+}
+
+/// Writes `value` as one line of JSON, with byte strings in base64.
+pub(crate) fn write_json_line(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    value.serialize(&mut serde_json::Serializer::with_formatter(&mut *out, Base64Bytes))?;
+    out.write_all(b"\n")
+}
+
+/// Compact JSON. Base64 needs no escapes, so it goes directly to the output.
+struct Base64Bytes;
+
+impl serde_json::ser::Formatter for Base64Bytes {
+    fn write_byte_array<W: Write + ?Sized>(&mut self, out: &mut W, bytes: &[u8]) -> io::Result<()> {
+        write!(out, "\"{}\"", Base64Display::new(bytes, &STANDARD))
+    }
 }
 
 /// Implements `print!` and `println!`. Exits with 0 on [`OutputClosed`], and with 1 on other errors.

@@ -307,7 +307,7 @@ impl Prompt {
                 None => return Ok(true),
             },
         };
-        print(&reply.render(self.write_out)?)?;
+        reply.print(self.write_out)?;
         Ok(true)
     }
 

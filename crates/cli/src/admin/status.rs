@@ -148,7 +148,7 @@ fn print_lines(probes: &[Probe], report: Option<&Report>, write_out: WriteOut) -
         let extra = report.map(|report| json_fields(one, report)).unwrap_or_default();
         Some(MemberStatus { endpoint, status, extra })
     });
-    print(&Reply::Status(answered.collect()).render(write_out)?)?;
+    Reply::Status(answered.collect()).print(write_out)?;
     for one in probes {
         if let Err(failure) = &one.status {
             eprintln!("{}: {}", one.address(), failure.cause);

@@ -1,6 +1,7 @@
 //! JSON as etcdctl prints it: fields in Go's order, without the empty ones.
 
-use kvraft_client::proto::etcdserverpb::ResponseHeader;
+use bytes::Bytes;
+use kvraft_client::proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
@@ -8,7 +9,11 @@ use serde_json::Value;
 #[derive(Clone, Debug)]
 pub(crate) enum Json {
     Plain(Value),
+    /// A key or value, which [`crate::output::write_json_line`] writes in base64.
+    Bytes(Bytes),
     List(Vec<Self>),
+    /// A list that may be long, so each record is converted only when it is written.
+    Records(Vec<KeyValue>),
     Object(Vec<(&'static str, Self)>),
 }
 
@@ -16,7 +21,9 @@ impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Plain(value) => value.serialize(serializer),
+            Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Self::List(items) => items.serialize(serializer),
+            Self::Records(records) => serializer.collect_seq(records.iter().map(record)),
             Self::Object(fields) => {
                 serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
             }
@@ -32,7 +39,9 @@ impl Json {
             Self::Plain(Value::Number(number)) => number.as_u64() == Some(0),
             Self::Plain(Value::String(text)) => text.is_empty(),
             Self::Plain(Value::Array(items)) => items.is_empty(),
+            Self::Bytes(bytes) => bytes.is_empty(),
             Self::List(items) => items.is_empty(),
+            Self::Records(records) => records.is_empty(),
             Self::Plain(_) | Self::Object(_) => false,
         }
     }
@@ -56,6 +65,17 @@ pub(crate) fn list<T>(items: &[T], to_json: impl Fn(&T) -> Json) -> Json {
 /// Converts `value`, or returns null for `None`.
 pub(crate) fn optional<T>(value: Option<T>, to_json: impl FnOnce(T) -> Json) -> Json {
     value.map_or(Json::Plain(Value::Null), to_json)
+}
+
+pub(crate) fn record(record: &KeyValue) -> Json {
+    object([
+        ("key", Json::Bytes(record.key.clone())),
+        ("create_revision", plain(record.create_revision)),
+        ("mod_revision", plain(record.mod_revision)),
+        ("version", plain(record.version)),
+        ("value", Json::Bytes(record.value.clone())),
+        ("lease", plain(record.lease)),
+    ])
 }
 
 pub(crate) fn header(header: Option<ResponseHeader>) -> Json {

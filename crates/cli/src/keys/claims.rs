@@ -9,11 +9,7 @@ use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use kvraft_client::{Client, Error, Lease};
 
-use crate::{
-    common::signals::Stop,
-    keys::kv::Reply,
-    output::{Output, print},
-};
+use crate::{common::signals::Stop, keys::kv::Reply, output::Output};
 
 /// Time to wait for a lock or election before printing who currently holds it.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -82,7 +78,7 @@ pub(crate) async fn hold_until_signal(
 ) -> Result<()> {
     let hold = async {
         let reply = Reply::key(client, key.clone()).await?;
-        print(&reply.render(output.write_out)?)?;
+        reply.print(output.write_out)?;
         lost.await;
         let key = String::from_utf8_lossy(key);
         bail!(

@@ -19,7 +19,7 @@ use crate::{
         claims::{acquire, hold_until_signal, with_lease},
         kv::{Reply, Show},
     },
-    output::{Output, print},
+    output::Output,
 };
 
 /// Campaign in an election, or observe its leaders
@@ -79,7 +79,7 @@ async fn listen(client: &Client, name: Vec<u8>, output: Output) -> Result<()> {
             let header = Some(header);
             let kvs = vec![leader];
             let found = RangeResponse { header, kvs, count: 1, ..Default::default() };
-            print(&Reply::Range(found, Show::Pairs).render(output.write_out)?)?;
+            Reply::Range(found, Show::Pairs).print(output.write_out)?;
         }
         Ok(())
     };

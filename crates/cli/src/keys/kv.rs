@@ -27,7 +27,7 @@ pub(crate) use self::{
     txn_text::{Sections, Transaction},
     words::{in_quotes, words},
 };
-use crate::{common::connection::Common, output::print};
+use crate::common::connection::Common;
 
 /// Time in which the user can cancel a deletion after its warning, as in etcdctl.
 const DEL_PAUSE: Duration = Duration::from_secs(2);
@@ -204,7 +204,7 @@ pub(crate) async fn compact(args: CompactArgs) -> Result<()> {
 /// Runs a command and prints its reply.
 async fn show(common: Common, command: impl AsyncFnOnce(&Client) -> Result<Reply>) -> Result<()> {
     let reply = common.connection.ask(command).await?;
-    print(&reply.render(common.output.write_out)?)
+    reply.print(common.output.write_out)
 }
 
 pub(crate) async fn put_with(client: &Client, options: PutOptions) -> Result<Reply> {

@@ -33,7 +33,7 @@ use crate::{
         usage::brief,
     },
     keys::kv::{Reply, WatchOptions, in_quotes, words},
-    output::{WriteOut, print},
+    output::WriteOut,
 };
 
 /// Interval between leader checks.
@@ -195,7 +195,7 @@ async fn follow(mut watch: Watch, command: &[OsString], write_out: WriteOut) -> 
             }
             Err(error) => return Err(error.into()),
         };
-        print(&Reply::Watch(response.clone()).render(write_out)?)?;
+        Reply::Watch(response.clone()).print(write_out)?;
         if let Some((program, arguments)) = command.split_first() {
             for event in &response.events {
                 run_program(&response, event, program, arguments).await?;

@@ -1,45 +1,29 @@
 //! Replies as etcdctl's JSON, with keys and values in base64.
 
-use anyhow::Result;
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_client::proto::{
     etcdserverpb::{
         DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse, WatchResponse,
         response_op::Response,
     },
-    mvccpb::{Event, KeyValue},
+    mvccpb::Event,
 };
 
 use super::reply::{MemberStatus, Reply};
-use crate::{
-    common::json::{Json, header, list, object, optional, plain},
-    output::json_line,
-};
+use crate::common::json::{Json, header, list, object, optional, plain, record};
 
 /// Nested transactions deeper than this are not printed. The server's own nesting limit is lower.
 const DEPTH_MAX: usize = 128;
 
-pub(super) fn render(reply: &Reply) -> Result<Vec<u8>> {
-    json_line(&match reply {
-        Reply::Put(response) => put(response),
+pub(super) fn of(reply: Reply) -> Json {
+    match reply {
+        Reply::Put(response) => put(&response),
         Reply::Range(response, _) => range(response),
         Reply::Delete(response) => delete(response),
         Reply::Txn(response) => txn(response, 0),
         Reply::Compact(response, _) => object([("header", header(response.header))]),
-        Reply::Status(members) => list(members, status),
-        Reply::Watch(response) => watch(response),
-    })
-}
-
-fn record(record: &KeyValue) -> Json {
-    object([
-        ("key", plain(STANDARD.encode(&record.key))),
-        ("create_revision", plain(record.create_revision)),
-        ("mod_revision", plain(record.mod_revision)),
-        ("version", plain(record.version)),
-        ("value", plain(STANDARD.encode(&record.value))),
-        ("lease", plain(record.lease)),
-    ])
+        Reply::Status(members) => list(&members, status),
+        Reply::Watch(response) => watch(&response),
+    }
 }
 
 fn put(response: &PutResponse) -> Json {
@@ -49,41 +33,41 @@ fn put(response: &PutResponse) -> Json {
     ])
 }
 
-fn range(response: &RangeResponse) -> Json {
+fn range(response: RangeResponse) -> Json {
     object([
         ("header", header(response.header)),
-        ("kvs", list(&response.kvs, record)),
+        ("kvs", Json::Records(response.kvs)),
         ("more", plain(response.more)),
         ("count", plain(response.count)),
     ])
 }
 
-fn delete(response: &DeleteRangeResponse) -> Json {
+fn delete(response: DeleteRangeResponse) -> Json {
     object([
         ("header", header(response.header)),
         ("deleted", plain(response.deleted)),
-        ("prev_kvs", list(&response.prev_kvs, record)),
+        ("prev_kvs", Json::Records(response.prev_kvs)),
     ])
 }
 
-fn txn(response: &TxnResponse, depth: usize) -> Json {
-    let shown = if depth < DEPTH_MAX { response.responses.as_slice() } else { &[] };
-    let operation = |op: &ResponseOp| {
-        let response = optional(op.response.as_ref(), |response| op_response(response, depth));
+fn txn(response: TxnResponse, depth: usize) -> Json {
+    let shown = if depth < DEPTH_MAX { response.responses } else { Vec::new() };
+    let operation = |op: ResponseOp| {
+        let response = optional(op.response, |response| op_response(response, depth));
         Json::Object(vec![("Response", response)])
     };
     object([
         ("header", header(response.header)),
         ("succeeded", plain(response.succeeded)),
-        ("responses", list(shown, operation)),
+        ("responses", Json::List(shown.into_iter().map(operation).collect())),
     ])
 }
 
 /// Formats one operation's response under both its etcdctl 3.7 name and its older name.
-fn op_response(response: &Response, depth: usize) -> Json {
+fn op_response(response: Response, depth: usize) -> Json {
     let (name, old_name, op_response) = match response {
         Response::ResponseRange(response) => ("response_range", "ResponseRange", range(response)),
-        Response::ResponsePut(response) => ("response_put", "ResponsePut", put(response)),
+        Response::ResponsePut(response) => ("response_put", "ResponsePut", put(&response)),
         Response::ResponseDeleteRange(response) => {
             ("response_delete_range", "ResponseDeleteRange", delete(response))
         }

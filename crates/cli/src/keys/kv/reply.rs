@@ -1,5 +1,7 @@
 //! Responses to commands, and their rendering.
 
+use std::io::{self, Write};
+
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use kvraft_client::{
@@ -11,7 +13,10 @@ use kvraft_client::{
 };
 
 use super::{json, options::Show, simple};
-use crate::{common::json::Json, output::WriteOut};
+use crate::{
+    common::json::Json,
+    output::{WriteOut, print_with, write_json_line},
+};
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemberStatus {
@@ -41,31 +46,27 @@ impl Reply {
         Ok(Self::Range(found, Show::Pairs))
     }
 
-    /// Renders the reply, with a trailing newline.
-    pub(crate) fn render(&self, write_out: WriteOut) -> Result<Vec<u8>> {
+    /// Prints the reply, with a trailing newline.
+    pub(crate) fn print(self, write_out: WriteOut) -> Result<()> {
+        ensure!(
+            write_out == WriteOut::Simple || !matches!(self, Self::Range(_, Show::Values)),
+            "--print-value-only is only for -w simple"
+        );
+        print_with(|out| self.write(out, write_out))
+    }
+
+    pub(super) fn write(self, out: &mut impl Write, write_out: WriteOut) -> io::Result<()> {
         if write_out == WriteOut::Json {
-            ensure!(
-                !matches!(self, Self::Range(_, Show::Values)),
-                "--print-value-only is only for -w simple"
-            );
-            return json::render(self);
+            return write_json_line(out, &json::of(self));
         }
-        let mut out = Vec::new();
-        match self {
-            Self::Put(response) => simple::put(&mut out, response),
-            Self::Range(response, show) => simple::range(&mut out, response, *show),
-            Self::Delete(response) => simple::delete(&mut out, response),
-            Self::Txn(response) => simple::txn(&mut out, response),
-            Self::Compact(_, revision) => {
-                simple::line(&mut out, format!("compacted revision {revision}").as_bytes());
-            }
-            Self::Status(members) => {
-                for member in members {
-                    simple::status(&mut out, member);
-                }
-            }
-            Self::Watch(response) => simple::watch(&mut out, response),
+        match &self {
+            Self::Put(response) => simple::put(out, response),
+            Self::Range(response, show) => simple::range(out, response, *show),
+            Self::Delete(response) => simple::delete(out, response),
+            Self::Txn(response) => simple::txn(out, response),
+            Self::Compact(_, revision) => writeln!(out, "compacted revision {revision}"),
+            Self::Status(members) => members.iter().try_for_each(|it| simple::status(out, it)),
+            Self::Watch(response) => simple::watch(out, response),
         }
-        Ok(out)
     }
 }

@@ -1,5 +1,7 @@
 //! etcdctl's simple format, the only one that it guarantees to be stable.
 
+use std::io::{self, Write};
+
 use kvraft_base::units::format_etcdctl_size;
 use kvraft_client::proto::{
     etcdserverpb::{
@@ -11,80 +13,85 @@ use kvraft_client::proto::{
 
 use super::{options::Show, reply::MemberStatus};
 
-pub(super) fn line(out: &mut Vec<u8>, text: &[u8]) {
-    out.extend_from_slice(text);
-    out.push(b'\n');
+fn line(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
+    out.write_all(text)?;
+    out.write_all(b"\n")
 }
 
-fn pair(out: &mut Vec<u8>, record: &KeyValue) {
-    line(out, &record.key);
-    line(out, &record.value);
+fn pair(out: &mut impl Write, record: &KeyValue) -> io::Result<()> {
+    line(out, &record.key)?;
+    line(out, &record.value)
 }
 
-pub(super) fn put(out: &mut Vec<u8>, response: &PutResponse) {
-    line(out, b"OK");
+pub(super) fn put(out: &mut impl Write, response: &PutResponse) -> io::Result<()> {
+    line(out, b"OK")?;
     if let Some(record) = &response.prev_kv {
-        pair(out, record);
+        pair(out, record)?;
     }
+    Ok(())
 }
 
-pub(super) fn range(out: &mut Vec<u8>, response: &RangeResponse, show: Show) {
+pub(super) fn range(out: &mut impl Write, response: &RangeResponse, show: Show) -> io::Result<()> {
     if show == Show::Count {
-        line(out, response.count.to_string().as_bytes());
+        line(out, response.count.to_string().as_bytes())?;
     }
     for record in &response.kvs {
         match show {
-            Show::Pairs => pair(out, record),
-            Show::Values => line(out, &record.value),
+            Show::Pairs => pair(out, record)?,
+            Show::Values => line(out, &record.value)?,
             Show::Count => {}
         }
     }
+    Ok(())
 }
 
-pub(super) fn delete(out: &mut Vec<u8>, response: &DeleteRangeResponse) {
-    line(out, response.deleted.to_string().as_bytes());
+pub(super) fn delete(out: &mut impl Write, response: &DeleteRangeResponse) -> io::Result<()> {
+    line(out, response.deleted.to_string().as_bytes())?;
     for record in &response.prev_kvs {
-        pair(out, record);
+        pair(out, record)?;
     }
+    Ok(())
 }
 
 /// Formats a transaction's response. Avoids recursion, so that deep nesting cannot overflow the
 /// stack.
-pub(super) fn txn(out: &mut Vec<u8>, response: &TxnResponse) {
+pub(super) fn txn(out: &mut impl Write, response: &TxnResponse) -> io::Result<()> {
     let verdict = |response: &TxnResponse| -> &[u8] {
         if response.succeeded { b"SUCCESS" } else { b"FAILURE" }
     };
-    line(out, verdict(response));
+    line(out, verdict(response))?;
     let mut pending: Vec<_> = response.responses.iter().rev().collect();
     while let Some(next) = pending.pop() {
-        line(out, b"");
+        line(out, b"")?;
         match &next.response {
-            Some(Response::ResponsePut(response)) => put(out, response),
-            Some(Response::ResponseRange(response)) => range(out, response, Show::Pairs),
-            Some(Response::ResponseDeleteRange(response)) => delete(out, response),
+            Some(Response::ResponsePut(response)) => put(out, response)?,
+            Some(Response::ResponseRange(response)) => range(out, response, Show::Pairs)?,
+            Some(Response::ResponseDeleteRange(response)) => delete(out, response)?,
             Some(Response::ResponseTxn(response)) => {
-                line(out, verdict(response));
+                line(out, verdict(response))?;
                 pending.extend(response.responses.iter().rev());
             }
             None => {}
         }
     }
+    Ok(())
 }
 
-pub(super) fn watch(out: &mut Vec<u8>, response: &WatchResponse) {
+pub(super) fn watch(out: &mut impl Write, response: &WatchResponse) -> io::Result<()> {
     if response.events.is_empty() {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        line(out, format!("progress notify: {revision}").as_bytes());
+        line(out, format!("progress notify: {revision}").as_bytes())?;
     }
     for event in &response.events {
-        line(out, event.r#type().as_str_name().as_bytes());
+        line(out, event.r#type().as_str_name().as_bytes())?;
         for record in event.prev_kv.iter().chain(&event.kv) {
-            pair(out, record);
+            pair(out, record)?;
         }
     }
+    Ok(())
 }
 
-pub(super) fn status(out: &mut Vec<u8>, member: &MemberStatus) {
+pub(super) fn status(out: &mut impl Write, member: &MemberStatus) -> io::Result<()> {
     let status = &member.status;
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
     let size = format_etcdctl_size(u64::try_from(status.db_size).unwrap_or(0));
@@ -105,5 +112,5 @@ pub(super) fn status(out: &mut Vec<u8>, member: &MemberStatus) {
     if status.kvraft_cluster_version != 0 {
         text.push_str(&format!(", cluster version {}", status.kvraft_cluster_version));
     }
-    line(out, text.as_bytes());
+    line(out, text.as_bytes())
 }

@@ -44,7 +44,9 @@ fn range_of(records: Vec<KeyValue>) -> RangeResponse {
 }
 
 fn render(reply: &Reply, write_out: WriteOut) -> String {
-    String::from_utf8(reply.render(write_out).unwrap()).unwrap()
+    let mut text = Vec::new();
+    reply.clone().write(&mut text, write_out).unwrap();
+    String::from_utf8(text).unwrap()
 }
 
 /// Quotes preserve whitespace. Only double quotes support Go's escapes.
@@ -163,7 +165,7 @@ fn json_output_matches_etcdctl() {
          \"key\":\"YQ==\",\"create_revision\":2,\"mod_revision\":3,\"version\":2,\"value\":\"MQ==\"\
          }],\"count\":1}\n"
     );
-    assert!(Reply::Range(range, Show::Values).render(WriteOut::Json).is_err());
+    assert!(Reply::Range(range, Show::Values).print(WriteOut::Json).is_err());
     let put = ResponseOp { response: Some(Response::ResponsePut(PutResponse::default())) };
     let txn = TxnResponse { succeeded: true, responses: vec![put], ..TxnResponse::default() };
     assert_eq!(
