@@ -7,7 +7,9 @@
 //! - all writes of a prompt belong to one session, and are numbered from 1;
 //! - if standard input is not a terminal, it prints only results to standard output, continues
 //!   after errors, and then exits non-zero;
-//! - a truncated line or transaction is never run.
+//! - a truncated line or transaction is never run;
+//! - the runtime has one thread, so while pipelined operations are in flight, every read or write
+//!   that may block runs on another thread.
 
 mod connect;
 mod editor;
@@ -20,12 +22,13 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use clap::{
-    Parser,
+    CommandFactory as _, FromArgMatches as _,
     error::{ContextKind, ContextValue},
 };
 use futures::StreamExt as _;
 use kvraft_client::{Client, EndpointId, Error};
 use kvraft_input::Limit;
+use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use self::{
@@ -159,6 +162,8 @@ struct Prompt {
     write_out: WriteOut,
     editor: Editor,
     program: clap::Command,
+    /// The parser of [`Command`]. Building it costs more than parsing a line.
+    parser: clap::Command,
     is_terminal: bool,
     interval: Option<Duration>,
     failed_count: u64,
@@ -193,6 +198,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         write_out,
         editor,
         program,
+        parser: Command::command(),
         is_terminal,
         interval: args.interval,
         failed_count: 0,
@@ -247,7 +253,7 @@ impl Prompt {
                         false => "",
                     };
                     let error = explain(error, &self.client, &self.connection).await;
-                    eprintln!("error: {error:#}{advice}");
+                    spawn_blocking(move || eprintln!("error: {error:#}{advice}")).await?;
                 }
             }
             if let Some(interval) = self.interval {
@@ -263,10 +269,10 @@ impl Prompt {
     /// Executes one line. Returns false to exit.
     async fn execute(&mut self, text: &str) -> Result<bool> {
         let words = words(text)?.into_iter().map(OsString::from_vec);
-        let command = match Command::try_parse_from(words) {
+        let command = match parse(&mut self.parser, words) {
             Ok(command) => command,
             Err(error) if !error.use_stderr() => {
-                print(error.to_string().as_bytes())?;
+                spawn_blocking(move || print(error.to_string().as_bytes())).await??;
                 return Ok(true);
             }
             Err(error) => bail!("{}", describe_parse_error(&error, &self.program)),
@@ -436,6 +442,13 @@ fn session_text(client: &Client) -> String {
         Some((session, op)) => format!("session {session}, last operation {op}"),
         None => "no session yet".to_owned(),
     }
+}
+
+fn parse(
+    parser: &mut clap::Command,
+    words: impl Iterator<Item = OsString>,
+) -> Result<Command, clap::Error> {
+    Command::from_arg_matches_mut(&mut parser.try_get_matches_from_mut(words)?)
 }
 
 /// Formats a parse error, with a suggestion.

@@ -4,7 +4,9 @@ use std::{
     convert::Infallible,
     future::pending,
     io::IsTerminal as _,
+    panic::resume_unwind,
     sync::{Once, OnceLock},
+    thread,
     time::Duration,
 };
 
@@ -12,6 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_base::{Address, without_scheme};
 use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings, diagnosis::without_credentials};
 use kvraft_net::control::ClusterStatus;
+use tokio::{runtime, time::timeout};
 
 use crate::{
     common::{
@@ -141,7 +144,7 @@ impl Connection {
         if let Some(status) = self.local_status.get() {
             return Ok(Some(status));
         }
-        let status = block_on(local_cluster::find(base_port, time_max))?;
+        let status = block_on(|| local_cluster::find(base_port, time_max))??;
         Ok(Some(self.local_status.get_or_init(|| status)))
     }
 
@@ -300,11 +303,12 @@ fn discover_endpoints(
 ) -> Result<Builder> {
     let tls = tls.settings().unwrap_or_default();
     let name = format!("client-{}", std::process::id());
-    let ask = tokio::time::timeout(time_max, async {
+    let ask = async || {
         let mut watch = LeaderWatch::open_over(&tls, coord, &name, None).await?;
         watch.news().await.map(|info| (info.endpoints, watch))
-    });
-    let (endpoints, watch) = block_on(waiting::during("the coordinator to report a leader", ask))
+    };
+    let awaited = "the coordinator to report a leader";
+    let (endpoints, watch) = block_on(|| waiting::during(awaited, timeout(time_max, ask())))?
         .map_err(|_| {
             anyhow::anyhow!("the coordinator {coord} reported no leader within {time_max:?}")
         })?
@@ -316,9 +320,20 @@ fn discover_endpoints(
     })
 }
 
-/// Blocking is fine while a command connects: it has nothing else to do.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
+/// Runs the future that `start` returns. Blocking is fine while a command connects: it has nothing
+/// else to do. The future gets its own runtime, because the caller's may have only one thread.
+fn block_on<F: Future<Output: Send>>(start: impl FnOnce() -> F + Send) -> Result<F::Output> {
+    let run = || {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let output = runtime.block_on(async { start().await });
+        // Do not wait for a name lookup that has timed out.
+        runtime.shutdown_background();
+        Ok(output)
+    };
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, run)?;
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
 }
 
 /// Parses `host:port`, and strips the scheme and any credentials. A member's certificates determine

@@ -6,7 +6,7 @@
 
 use std::{
     collections::VecDeque,
-    io::{self, IsTerminal as _},
+    io::{self, BufReader, IsTerminal as _, Stdin},
     path::PathBuf,
     sync::Arc,
 };
@@ -19,6 +19,9 @@ use rustyline::{
     Config, Context, ExternalPrinter, Helper, completion::Completer, error::ReadlineError,
     highlight::Highlighter, hint::Hinter, history::DefaultHistory, validate::Validator,
 };
+use tokio::task::spawn_blocking;
+
+const SCRIPT_BUFFER_SIZE_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
@@ -30,10 +33,14 @@ pub(super) enum Line {
     End,
 }
 
-/// The prompt's line reader. Reads run on a blocking thread, so that they do not stall the runtime.
+/// The prompt's line reader. Reads that may block run on another thread, so that they do not stall
+/// the runtime.
 pub(super) struct Editor {
     /// `None` only while a line is being read.
     editor: Option<LineEditor>,
+    /// Standard input, unless it is a terminal. It bypasses rustyline, which does not limit the
+    /// length of a line.
+    script: Option<Arc<Mutex<BufReader<Stdin>>>>,
     history: Option<PathBuf>,
     /// Lines that were entered and not returned yet.
     pending: VecDeque<String>,
@@ -63,7 +70,9 @@ impl Editor {
             // Ignore errors: the file does not exist on the first run.
             let _missing = editor.load_history(path);
         }
-        Ok(Self { editor: Some(editor), history, pending: VecDeque::new(), printer })
+        let buffered = || BufReader::with_capacity(SCRIPT_BUFFER_SIZE_BYTES, io::stdin());
+        let script = (!io::stdin().is_terminal()).then(|| Arc::new(Mutex::new(buffered())));
+        Ok(Self { editor: Some(editor), script, history, pending: VecDeque::new(), printer })
     }
 
     pub(super) fn printer(&self) -> Printer {
@@ -77,14 +86,14 @@ impl Editor {
             println!("{prompt}{line}");
             return Ok(Line::Text(line));
         }
-        if !io::stdin().is_terminal() {
-            // Bypass rustyline for piped input, because it does not limit the length of a line.
-            let read = move || limit.read_complete_line(io::stdin().lock());
-            let line = tokio::task::spawn_blocking(read).await??;
-            return Ok(line.map_or(Line::End, Line::Text));
+        if let Some(script) = self.script.clone() {
+            let is_buffered = script.lock().buffer().contains(&b'\n');
+            let read = move || limit.read_complete_line(&mut *script.lock());
+            let line = if is_buffered { read() } else { spawn_blocking(read).await? };
+            return Ok(line?.map_or(Line::End, Line::Text));
         }
         let mut editor = self.editor.take().context("the previous read was cancelled")?;
-        let (editor, input) = tokio::task::spawn_blocking(move || {
+        let (editor, input) = spawn_blocking(move || {
             let input = editor.readline(prompt);
             (editor, input)
         })

@@ -5,10 +5,19 @@
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
+use futures::StreamExt as _;
 use kvraft_client::{
     Client, Closed, Completed, OpId, Outcome, Pipeline, Results, proto::etcdserverpb::PutRequest,
 };
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, spawn_blocking},
+};
+
+use crate::output::{to_stderr, to_stdout};
+
+/// The maximum number of results in one write. They are held in addition to the pipeline's.
+const BATCH_COUNT_MAX: usize = 64;
 
 /// The operations in flight, and the task that prints their results.
 pub(super) struct Pipelined {
@@ -55,21 +64,38 @@ impl Pipelined {
     }
 }
 
-async fn print_all(mut results: Results, count: watch::Sender<(u64, u64)>, is_coloured: bool) {
-    while let Some(completed) = results.recv().await {
-        let has_failed = completed.result.is_err();
-        let line = line(&completed);
-        match (has_failed, is_coloured) {
-            (false, false) => println!("{line}"),
-            // Cyan and purple, as in KVRaft (Go).
-            (false, true) => println!("\x1b[36m{line}\x1b[0m"),
-            (true, false) => eprintln!("{line}"),
-            (true, true) => eprintln!("\x1b[35m{line}\x1b[0m"),
-        }
+/// Prints the results that are ready together, which also frees their places in the pipeline
+/// together. The next requests then reach the server as one batch.
+async fn print_all(results: Results, count: watch::Sender<(u64, u64)>, is_coloured: bool) {
+    let mut batches = results.ready_chunks(BATCH_COUNT_MAX);
+    while let Some(batch) = batches.next().await {
+        let batch_count = batch.len() as u64;
+        let failed_count = batch.iter().filter(|it| it.result.is_err()).count() as u64;
+        // This fails only if the runtime stops, which ends this task too.
+        drop(spawn_blocking(move || print_batch(&batch, is_coloured)).await);
         count.send_modify(|(all, failed)| {
-            *all += 1;
-            *failed += u64::from(has_failed);
+            *all += batch_count;
+            *failed += failed_count;
         });
+    }
+}
+
+fn print_batch(batch: &[Completed], is_coloured: bool) {
+    for group in batch.chunk_by(|one, next| one.result.is_ok() == next.result.is_ok()) {
+        let has_failed = group[0].result.is_err();
+        let mut text = String::new();
+        for completed in group {
+            let line = line(completed);
+            text += &match (has_failed, is_coloured) {
+                (_, false) => line,
+                // Cyan and purple, as in KVRaft (Go).
+                (false, true) => format!("\x1b[36m{line}\x1b[0m"),
+                (true, true) => format!("\x1b[35m{line}\x1b[0m"),
+            };
+            text.push('\n');
+        }
+        let write = if has_failed { to_stderr } else { to_stdout };
+        write(format_args!("{text}"));
     }
 }
 

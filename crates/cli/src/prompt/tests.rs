@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
-use super::{Command, describe_parse_error, editor::Completions};
+use super::{Command, describe_parse_error, editor::Completions, parse};
 use crate::common::{client_settings::Settings, config_file::ConfigArgs};
 
 /// Tab completes commands, and options after their first character.
@@ -46,6 +46,20 @@ fn invalid_line_gets_a_one_line_error() {
         "invalid value 'x' for '--limit <COUNT>': invalid digit found in string"
     );
     assert!(matches!(Command::try_parse_from(["quit"]), Ok(Command::Exit)));
+}
+
+#[test]
+fn earlier_lines_do_not_affect_the_parser() {
+    let mut parser = Command::command();
+    let lines = ["put k v --prev-kv", "put k", "get", "help", "help get", "get -h", "gte", "quit"];
+    let describe = |parsed: Result<Command, clap::Error>| match parsed {
+        Ok(command) => format!("{command:?}"),
+        Err(error) => error.to_string(),
+    };
+    for line in lines.repeat(2) {
+        let reused = parse(&mut parser, line.split(' ').map(Into::into));
+        assert_eq!(describe(reused), describe(Command::try_parse_from(line.split(' '))));
+    }
 }
 
 #[test]
