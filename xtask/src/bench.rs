@@ -2,6 +2,7 @@
 //! the load generator share one machine.
 
 mod charts;
+mod interfaces;
 mod kubernetes;
 mod loads;
 mod plot;
@@ -23,6 +24,7 @@ use crate::processes::Guard;
 use crate::run::{build_kvraft, output, signal, target_folder, wait_for};
 
 pub(crate) use charts::draw_charts;
+pub(crate) use interfaces::{InterfacesOptions, bench_interfaces};
 pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
 pub(crate) use loads::{BenchOptions, bench};
 pub(crate) use results::record_results;

@@ -155,8 +155,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(upgrade::step(root, &binary, options.older.as_deref()));
         steps.push(backups::round_trip(&go, &binary));
         steps.push(following::step(&go, &binary));
-        let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");
-        steps.extend(etcdctl_steps(&binary, &servers, "etcdctl 3.7", build));
+        steps.extend(etcdctl_steps(&binary, &servers, "etcdctl 3.7", || go.etcdctl()));
         steps.push(etcd_tests::step(root, &go, &servers).needs(&["curl", "ip", "unshare"]));
         steps.push(etcd_client_tests::step(root, &go, &servers).needs(&["ip", "unshare"]));
         steps.push(etcd_robustness::step(root, &go, &servers).needs(&["ip", "unshare"]));

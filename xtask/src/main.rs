@@ -47,7 +47,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use bench::{BenchOptions, KubernetesOptions, RejoinOptions, StorageOptions};
+use bench::{BenchOptions, InterfacesOptions, KubernetesOptions, RejoinOptions, StorageOptions};
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
 
@@ -179,6 +179,8 @@ enum Job {
     BenchStorage(StorageOptions),
     /// Compare latency and memory under Kubernetes' load with etcd, by store size
     BenchKubernetes(KubernetesOptions),
+    /// Compare the CPU time of each command and API with etcd, at two sizes
+    BenchInterfaces(InterfacesOptions),
     /// Measure the write pause when leaders are killed, or stopped without closing connections
     FailOver {
         /// Number of leaders to fail
@@ -206,6 +208,7 @@ impl Job {
             | Self::BenchStorage(_)
             | Self::CheckMemory(_)
             | Self::Soak(_) => &["etcdctl", "go"],
+            Self::BenchInterfaces(_) => &["curl", "etcdctl", "go", "openssl", "time"],
             Self::FailOver { .. } | Self::Rejoin(_) => &["etcdctl"],
             Self::Bugs(_)
             | Self::Determinism
@@ -276,6 +279,7 @@ fn main() -> Result<()> {
         Job::Charts => bench::draw_charts(&root),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
+        Job::BenchInterfaces(options) => bench::bench_interfaces(&root, &options),
         Job::FailOver { count, binary } => bench::fail_over(&root, usize::from(count), binary),
         Job::Rejoin(options) => bench::rejoin(&root, &options),
     }

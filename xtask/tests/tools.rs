@@ -3,9 +3,10 @@
 use std::process::Command;
 
 /// Each command, and some of the programs that it needs.
-const COMMANDS: [(&str, &str); 21] = [
+const COMMANDS: [(&str, &str); 22] = [
     ("bad-year", "etcdctl ip script setpriv"),
     ("bench", "etcdctl go"),
+    ("bench-interfaces", "curl etcdctl go openssl time"),
     ("bench-storage", "etcdctl go"),
     ("browser-tests", "chromium etcdctl npm"),
     ("bugs", "git"),

@@ -88,16 +88,35 @@ impl Setup {
     }
 
     pub(super) fn start_etcd(&self) -> Result<Servers> {
-        self.start("etcd", &self.etcd, &ETCD_ARGUMENTS)
+        self.start_etcd_with(&[])
+    }
+
+    pub(super) fn start_etcd_with(&self, arguments: &[&str]) -> Result<Servers> {
+        self.start("etcd", &self.etcd, &[&ETCD_ARGUMENTS, arguments].concat())
     }
 
     pub(super) fn start_kvraft(&self) -> Result<Servers> {
-        self.start("kvraft", &self.kvraft, &[])
+        self.start_kvraft_with(&[])
+    }
+
+    pub(super) fn start_kvraft_with(&self, arguments: &[&str]) -> Result<Servers> {
+        self.start("kvraft", &self.kvraft, arguments)
+    }
+
+    /// Starts three kvraft servers from a snapshot of etcd.
+    pub(super) fn import(&self, snapshot: &Path) -> Result<Servers> {
+        let folder = self.create_folder()?;
+        let mut cluster = Cluster::import(&self.kvraft, folder.path(), snapshot)?;
+        cluster.start_with_leader_first()?;
+        Ok(Servers { name: "kvraft", cluster, _folder: folder })
+    }
+
+    pub(super) fn create_folder(&self) -> Result<TempDir> {
+        tempfile::tempdir_in(&self.data_dir).context("creating a directory for the servers' data")
     }
 
     fn start(&self, name: &'static str, program: &Path, arguments: &[&str]) -> Result<Servers> {
-        let folder = tempfile::tempdir_in(&self.data_dir);
-        let folder = folder.context("creating a directory for the servers' data")?;
+        let folder = self.create_folder()?;
         let mut cluster = Cluster::new(program, folder.path(), 0, arguments)?;
         if self.is_single {
             cluster.make_single();

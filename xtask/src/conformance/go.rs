@@ -141,6 +141,7 @@ impl Go {
             "./bench",
             "./certificates",
             "./client",
+            "./interfaces",
             "./launcher",
             "./mistakes",
             "./mixes",
@@ -162,6 +163,10 @@ impl Go {
     /// Builds the etcd release pinned in `go.mod`.
     pub(crate) fn etcd(&self) -> Result<PathBuf> {
         self.tool("etcd", "go.etcd.io/etcd/server/v3")
+    }
+
+    pub(crate) fn etcdctl(&self) -> Result<PathBuf> {
+        self.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3")
     }
 
     pub(crate) fn etcdutl(&self) -> Result<PathBuf> {
