@@ -79,15 +79,15 @@ impl Outgoing<'_> {
                 biased;
                 message = messages.next() => match message {
                     Some(Ok(Message::Pong(pong))) => {
-                        if let Some((_, written)) = unanswered.take() {
-                            received = received.max(written);
-                        }
+                        let oldest = unanswered.take();
                         answered_at = Instant::now();
                         let ping = self.progress.decode_pong(pong);
                         if let Some(ping) = &ping {
                             // A ping that the writer has sent early replaces the next one.
                             ping_at = ping_at.max(ping.sent_at + ping_interval);
                             received = received.max(ping.moved_bytes);
+                        } else if let Some((_, written)) = oldest {
+                            received = written;
                         }
                         self.on_pong(ping);
                         if is_suspect && peer.has_control() {
