@@ -64,11 +64,11 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Init(args) => block_on(done(admin::init::run(args))),
         Command::Server(args) => serve(daemons::server::run(*args)),
         Command::Etcd(args) => serve(daemons::etcd::run(args)),
-        Command::Put(args) => on_one_thread(done(keys::kv::put(args))),
-        Command::Get(args) => on_one_thread(done(keys::kv::get(args))),
-        Command::Del(args) => on_one_thread(done(keys::kv::del(args))),
-        Command::Txn(args) => on_one_thread(done(keys::kv::txn(args))),
-        Command::Compact(args) => on_one_thread(done(keys::kv::compact(args))),
+        Command::Put(args) => block_on_one_thread(done(keys::kv::put(args))),
+        Command::Get(args) => block_on_one_thread(done(keys::kv::get(args))),
+        Command::Del(args) => block_on_one_thread(done(keys::kv::del(args))),
+        Command::Txn(args) => block_on_one_thread(done(keys::kv::txn(args))),
+        Command::Compact(args) => block_on_one_thread(done(keys::kv::compact(args))),
         Command::Watch(args) => block_on(done(keys::watch::run(args))),
         Command::Lease(args) => block_on(done(keys::lease::run(args))),
         Command::Lock(args) => block_on(keys::lock::run(args)),
@@ -86,7 +86,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Auth(args) => block_on(done(access::auth::run(args))),
         Command::User(args) => block_on(done(access::user::run(args))),
         Command::Role(args) => block_on(done(access::role::run(args))),
-        Command::Client(args) => on_one_thread(done(prompt::run(args, Arguments::command()))),
+        Command::Client(args) => block_on_one_thread(done(prompt::run(args, Arguments::command()))),
         Command::Bench(args) => block_on(done(testing::bench::run(args))),
         Command::ReplicationTest(args) => block_on(done(testing::replication_test::run(args))),
         Command::Log(args) => data::log::run(&args),
@@ -143,7 +143,7 @@ fn block_on(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode>
 /// Runs a command whose tasks all serve one connection. On one thread, the requests that are ready
 /// share a write, and no response has to wake another thread. The command must not block while a
 /// request is in flight.
-fn on_one_thread(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+fn block_on_one_thread(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     block_on_runtime(&mut Builder::new_current_thread(), command)
 }
 

@@ -12,7 +12,7 @@
 //! - a follower's request ids (contexts) only grow, and a response serves only reads that arrived
 //!   before its request was sent.
 //!
-//! `read_lease` decides whether a round is needed at all.
+//! `read_lease` decides whether the leader's lease makes a round unnecessary.
 
 use std::collections::VecDeque;
 

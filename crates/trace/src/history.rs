@@ -34,7 +34,8 @@ pub(crate) struct History {
     /// For each host, its own clock component in each of its `RecordsLost` placeholders, in log
     /// order.
     lost: Vec<Vec<u64>>,
-    /// For one record after the other, the number of each host's records in its causal past.
+    /// For each record, the number of each host's records in its causal past. The parts of all
+    /// records are concatenated.
     known: Vec<(Host, u32)>,
     /// The end of each record's part of `known`.
     known_ends: Vec<usize>,

@@ -50,7 +50,7 @@ fn write_record(text: &mut Vec<u8>, host: &str, clock: &VectorClock, record: &Re
 
 /// Writes a part of an event's line.
 fn write_escaped(text: &mut Vec<u8>, part: &str) {
-    // These two searches examine many bytes at once, and most records end here.
+    // Fast path: DEL is the only ASCII character for which `needs_escape` is true.
     if part.is_ascii() && !part.contains('\u{7f}') {
         return text.extend_from_slice(part.as_bytes());
     }

@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::output::{to_stderr, to_stdout};
 
-/// The maximum number of results in one write. They are held in addition to the pipeline's.
+/// The maximum number of results in one write. They do not count towards the pipeline's capacity.
 const BATCH_COUNT_MAX: usize = 64;
 
 /// The operations in flight, and the task that prints their results.
@@ -64,8 +64,8 @@ impl Pipelined {
     }
 }
 
-/// Prints the results that are ready together, which also frees their places in the pipeline
-/// together. The next requests then reach the server as one batch.
+/// Prints all ready results as one batch. That frees their places in the pipeline at once, so the
+/// next requests also reach the server as a batch.
 async fn print_all(results: Results, count: watch::Sender<(u64, u64)>, is_coloured: bool) {
     let mut batches = results.ready_chunks(BATCH_COUNT_MAX);
     while let Some(batch) = batches.next().await {

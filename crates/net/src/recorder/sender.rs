@@ -39,9 +39,9 @@ const BATCH_SIZE_BYTES: usize = 256 << 10;
 /// calls and wake-ups, far more than a record does.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The idle time that a node can save up. Each [`BATCH_INTERVAL`] of it pays for a batch without
-/// delay. A script of a few hundred requests thus never waits, and a server that is killed during
-/// that script has sent its last records.
+/// The capacity of [`Pacer`]'s token bucket. Each batch costs one [`BATCH_INTERVAL`], so a burst of
+/// 1,000 batches is sent without delay. A server that is killed during a short script has therefore
+/// sent its last records.
 const BURST_CREDIT_MAX: Duration = Duration::from_secs(20);
 
 /// The task that sends records. Dropping it stops the task, after a last flush in the background.

@@ -27,9 +27,9 @@ impl KeyShares {
     /// Removes the classical groups that lack a key share, unless all of them do.
     pub(crate) fn narrow(&self, groups: &mut Vec<&'static dyn SupportedKxGroup>) {
         let is_classical = |name: NamedGroup| !name.post_quantum_secure();
-        let is_shared = |name: NamedGroup| self.0.contains(&name);
-        if groups.iter().any(|group| is_classical(group.name()) && is_shared(group.name())) {
-            groups.retain(|group| !is_classical(group.name()) || is_shared(group.name()));
+        let has_key_share = |name: NamedGroup| self.0.contains(&name);
+        if groups.iter().any(|group| is_classical(group.name()) && has_key_share(group.name())) {
+            groups.retain(|group| !is_classical(group.name()) || has_key_share(group.name()));
         }
     }
 }
@@ -42,8 +42,8 @@ pub(crate) async fn read_client_hello<S: AsyncRead + AsyncWrite + Unpin>(
     let mut received = Vec::new();
     let inspected = InspectReader::new(&mut stream, |bytes| received.extend_from_slice(bytes));
     let accepted = LazyConfigAcceptor::new(Acceptor::default(), inspected).await?.accepted;
-    let shared = shared_groups(&join_records(&received)).unwrap_or_default();
-    Ok((StartHandshake::from_parts(accepted, stream), KeyShares(shared)))
+    let groups = key_share_groups(&join_records(&received)).unwrap_or_default();
+    Ok((StartHandshake::from_parts(accepted, stream), KeyShares(groups)))
 }
 
 /// Concatenates the payloads of the complete records (RFC 8446 §5.1).
@@ -58,7 +58,7 @@ fn join_records(mut records: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the groups of the key shares in a `ClientHello` (RFC 8446 §4.1.2 and §4.2.8).
-fn shared_groups(mut hello: &[u8]) -> Option<Vec<NamedGroup>> {
+fn key_share_groups(mut hello: &[u8]) -> Option<Vec<NamedGroup>> {
     let _header_version_and_random = hello.split_off(..4 + 2 + 32)?;
     let _session_id = take_short_vector(&mut hello)?;
     let _cipher_suites = take_vector(&mut hello)?;

@@ -180,7 +180,7 @@ impl PeerConfig {
         }
     }
 
-    /// Bulk connections are pinged less often: pings are most of an idle server's work, and their
+    /// Bulk connections are pinged less often: an idle one has no frames to carry a ping, and its
     /// silence timeout is longer.
     fn ping_interval_on(&self, kind: ConnectionKind) -> Duration {
         match kind {

@@ -3,8 +3,8 @@
 //! Waking the connection's task costs more than a small write, so the thread that queued the frames
 //! tries the write itself. The task handles large batches, a full socket, and errors.
 //!
-//! A ping that is nearly due joins a batch. Pings of their own would wake both servers, and cost an
-//! idle cluster more than its heartbeats do.
+//! A ping that is nearly due is sent with the next batch. A separate ping wakes both servers, and
+//! would cost an idle cluster more than its heartbeats.
 //!
 //! Invariants:
 //! - frames leave the queue only while the [`Writer`] is locked, so they stay in order;
@@ -45,7 +45,7 @@ pub(super) struct Writer {
     failure: Option<Error>,
     progress: Progress,
     pinged_at: Instant,
-    /// The time after a ping from which the next one joins a batch.
+    /// The minimum time since the last ping before a batch carries the next one.
     early_ping_delay: Duration,
 }
 

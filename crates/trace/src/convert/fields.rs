@@ -15,7 +15,7 @@ use crate::{
 /// are omitted, because the event's cause replaces them.
 pub(super) fn fields(trace_id: Arc<str>, body: &str, action: Option<&Action>) -> Vec<Field> {
     let body = serde_json::from_str(body).map_or_else(|_| Vec::new(), |body: Fields<'_>| body.0);
-    // The other node of a message takes the place of its token.
+    // One slot is for the trace id. The caller reuses the omitted token's slot for `from` or `to`.
     let mut fields = Vec::with_capacity(1 + body.len());
     fields.push(Field { name: "trace".into(), value: trace_id.into() });
     for (Text(name), raw) in body {

@@ -18,7 +18,8 @@ use crate::{
 /// Converts a trace to a run with logical time. The events are in causal order, and each has a
 /// later step than its predecessors. Broken rules become the run's violations.
 ///
-/// Each record is freed when its event is complete, because both are as large as the trace's file.
+/// Frees each record after converting it, because the log and the run are each about as large as
+/// the trace's file.
 ///
 /// # Errors
 /// [`WindowError`] if the trace's clocks cannot be ordered.
@@ -26,7 +27,7 @@ pub fn run_of_log(log: Log, title: &str) -> Result<Run, WindowError> {
     let history = History::across_restarts(&log);
     let order = crate::shiviz::checked_order(&log, &history)?;
     let mut run = Run::new(title, Clock::Logical);
-    let breaches = find_breaches(&log, &history).unwrap_or_else(|error| {
+    let violations = find_violations(&log, &history).unwrap_or_else(|error| {
         run.truncated = Some(format!("no rule was checked: {error}"));
         Vec::new()
     });
@@ -41,7 +42,7 @@ pub fn run_of_log(log: Log, title: &str) -> Result<Run, WindowError> {
         let content = contents[*place as usize].take().expect("the order has each record once");
         converter.add(*place, &content, &mut run);
     }
-    converter.finish(breaches, &mut run);
+    converter.finish(violations, &mut run);
     Ok(run)
 }
 
@@ -60,24 +61,27 @@ impl Content {
 }
 
 /// A violation of a rule, before its records have become events.
-struct Breach {
+struct PendingViolation {
     rule: &'static str,
     what: String,
     places: Vec<u32>,
 }
 
-fn find_breaches(log: &Log, history: &History) -> Result<Vec<Breach>, rules::JudgeError> {
-    let mut breaches = Vec::new();
+fn find_violations(
+    log: &Log,
+    history: &History,
+) -> Result<Vec<PendingViolation>, rules::JudgeError> {
+    let mut violations = Vec::new();
     for (rule, verdict) in rules::judge_history(log, history)? {
         // An unknown verdict is not a violation.
         let Verdict::Broken(findings) = verdict else { continue };
         let places: BTreeMap<_, _> = log.lines.iter().zip(0_u32..).collect();
         for finding in findings {
             let places = finding.lines.iter().map(|line| places[line]).collect();
-            breaches.push(Breach { rule: rule.name, what: finding.what, places });
+            violations.push(PendingViolation { rule: rule.name, what: finding.what, places });
         }
     }
-    Ok(breaches)
+    Ok(violations)
 }
 
 /// Adds the coordinator, servers and clients, each group sorted by name. Returns each host's node.
@@ -121,7 +125,7 @@ fn kind_of(log: &Log, history: &History, host: Host) -> NodeKind {
 /// have no such records.
 const EXIT_TAGS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
 
-/// The tags of the records that are read ahead of their turn.
+/// The tags of the records that [`Converter::new`] scans first, for server ids and log entries.
 const READ_AHEAD_TAGS: [&str; 3] =
     ["ServerStart", "AppendEntriesRequestSent", "AppendEntriesRequestRecvd"];
 
@@ -317,11 +321,11 @@ impl<'a> Converter<'a> {
     }
 
     /// Adds the facts that depend on the whole trace, and the rule violations.
-    fn finish(self, breaches: Vec<Breach>, run: &mut Run) {
+    fn finish(self, violations: Vec<PendingViolation>, run: &mut Run) {
         for node in self.states.stale_leaders() {
             mark_after_last(run, node, Power::Silent);
         }
-        for Breach { rule, what, places } in breaches {
+        for PendingViolation { rule, what, places } in violations {
             let events = places.iter().map(|place| self.events[*place as usize]);
             let shows = events.clone().max();
             let nodes = events.map(|event| run.events[event.0 as usize].node);

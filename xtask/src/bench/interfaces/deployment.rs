@@ -165,7 +165,7 @@ impl Deployment {
         }
         let before = self.server_seconds()?;
         output(&mut command)?;
-        if script.is_write {
+        if script.needs_settling {
             thread::sleep(self.system.settling_time());
         }
         let server_seconds = self.server_seconds()? - before;

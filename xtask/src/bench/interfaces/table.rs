@@ -56,94 +56,112 @@ pub(super) struct Row {
 pub(super) struct Script {
     pub(super) text: &'static str,
     /// Whether the script leaves the servers with changes to write in the background.
-    pub(super) is_write: bool,
+    pub(super) needs_settling: bool,
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    on(Kind::Plain, 1_000, "puts", &[both("json-puts", write("client json-puts"))]),
-    on(Kind::Tls, 1_000, "puts", &[both("tls-puts", write("client puts"))]),
-    on(Kind::Tls, 50, "connections", &[both("tls-connections", read("client connections"))]),
-    on(Kind::Passwords, 1_000, "puts", &[both("token-puts", write("client puts"))]),
-    on(Kind::Jwt, 1_000, "puts", &[both("jwt-puts", write("client puts"))]),
-    on(Kind::Passwords, 2, "logins", &[both("logins", read("client connections"))]),
-    on(Kind::Plain, 100, "calls", ACCESS),
-    on(Kind::Plain, 100, "leases of 10 keys", &[both("leases", write("client leases"))]),
-    on(Kind::Plain, 10, "commands", START),
-    on(Kind::Plain, 10_000, "keys", KEYS).after(write("client fill >revision")),
-    on(Kind::Plain, 10_000, "puts", PROMPT).after(read("client script >script")),
-    on(Kind::Audited, 10_000, "lines", WHO)
-        .after(read("client script | kvraft client --ch-capacity 64")),
-    on(Kind::Imported, 1_000, "revisions", FOLLOW)
-        .after(read("ETCDCTL_ENDPOINTS=$SOURCE client puts")),
-    on(Kind::Coordinated, 300, "puts", COORDINATED).after(read("client script >script")),
-    on(Kind::Traced, 300, "puts", TRACED).after(read("client script >script")),
-    on(Kind::None, 100, "operations per client", SIMULATION),
-    on(Kind::None, 1, "runs", SEARCH),
+    scenario(Kind::Plain, 1_000, "puts", &[both("json-puts", settled_script("client json-puts"))]),
+    scenario(Kind::Tls, 1_000, "puts", &[both("tls-puts", settled_script("client puts"))]),
+    scenario(
+        Kind::Tls,
+        50,
+        "connections",
+        &[both("tls-connections", script("client connections"))],
+    ),
+    scenario(Kind::Passwords, 1_000, "puts", &[both("token-puts", settled_script("client puts"))]),
+    scenario(Kind::Jwt, 1_000, "puts", &[both("jwt-puts", settled_script("client puts"))]),
+    scenario(Kind::Passwords, 2, "logins", &[both("logins", script("client connections"))]),
+    scenario(Kind::Plain, 100, "calls", ACCESS),
+    scenario(
+        Kind::Plain,
+        100,
+        "leases of 10 keys",
+        &[both("leases", settled_script("client leases"))],
+    ),
+    scenario(Kind::Plain, 10, "commands", START),
+    scenario(Kind::Plain, 10_000, "keys", KEYS)
+        .with_preparation(settled_script("client fill >revision")),
+    scenario(Kind::Plain, 10_000, "puts", PROMPT).with_preparation(script("client script >script")),
+    scenario(Kind::Audited, 10_000, "lines", WHO)
+        .with_preparation(script("client script | kvraft client --ch-capacity 64")),
+    scenario(Kind::Imported, 1_000, "revisions", FOLLOW)
+        .with_preparation(script("ETCDCTL_ENDPOINTS=$SOURCE client puts")),
+    scenario(Kind::Coordinated, 300, "puts", COORDINATED)
+        .with_preparation(script("client script >script")),
+    scenario(Kind::Traced, 300, "puts", TRACED).with_preparation(script("client script >script")),
+    scenario(Kind::None, 100, "operations per client", SIMULATION),
+    scenario(Kind::None, 1, "runs", SEARCH),
 ];
 
-const ACCESS: &[Row] =
-    &[both("roles", write("client roles")), both("permissions", write("client permissions"))];
+const ACCESS: &[Row] = &[
+    both("roles", settled_script("client roles")),
+    both("permissions", settled_script("client permissions")),
+];
 
-const START: &[Row] = &[row("start", read("repeat kvraft get k")).beside("repeat etcdctl get k")];
+const START: &[Row] =
+    &[row("start", script("repeat kvraft get k")).with_etcd("repeat etcdctl get k")];
 
 const KEYS: &[Row] = &[
-    row("get", read("kvraft get key/ --prefix")).beside("etcdctl get key/ --prefix"),
-    row("get-json", read("kvraft get key/ --prefix -w json"))
-        .beside("etcdctl get key/ --prefix -w json"),
-    both("json-range", read("curl -fsS $ENDPOINTS/v3/kv/range -d \"{$ALL_KEYS}\"")),
-    row("watch", read("until_output key/last kvraft watch key/ --prefix --rev 1"))
-        .beside("until_output key/last etcdctl watch key/ --prefix --rev 1"),
+    row("get", script("kvraft get key/ --prefix")).with_etcd("etcdctl get key/ --prefix"),
+    row("get-json", script("kvraft get key/ --prefix -w json"))
+        .with_etcd("etcdctl get key/ --prefix -w json"),
+    both("json-range", script("curl -fsS $ENDPOINTS/v3/kv/range -d \"{$ALL_KEYS}\"")),
+    row("watch", script("until_output key/last kvraft watch key/ --prefix --rev 1"))
+        .with_etcd("until_output key/last etcdctl watch key/ --prefix --rev 1"),
     // The text is `key/last` in base64.
     both(
         "json-watch",
-        read("until_output a2V5L2xhc3Q= curl -sN $ENDPOINTS/v3/watch -d \"$ALL_EVENTS\""),
+        script("until_output a2V5L2xhc3Q= curl -sN $ENDPOINTS/v3/watch -d \"$ALL_EVENTS\""),
     ),
-    row("usage", read("kvraft usage")),
-    row("backup", read("kvraft backup backup.db")).beside("etcdctl snapshot save backup.db"),
-    row("restore", read("kvraft restore backup.db --data-dir restored"))
-        .beside("etcdutl snapshot restore backup.db --data-dir restored"),
-    row("export", read("kvraft export export.db --data-dir restored")),
-    row("del", write("kvraft del key/ --prefix")).beside("etcdctl del key/ --prefix"),
-    row("revert", write("kvraft revert key/ --prefix --to $(<revision) --yes")),
+    row("usage", script("kvraft usage")),
+    row("backup", script("kvraft backup backup.db")).with_etcd("etcdctl snapshot save backup.db"),
+    row("restore", script("kvraft restore backup.db --data-dir restored"))
+        .with_etcd("etcdutl snapshot restore backup.db --data-dir restored"),
+    row("export", script("kvraft export export.db --data-dir restored")),
+    row("del", settled_script("kvraft del key/ --prefix")).with_etcd("etcdctl del key/ --prefix"),
+    row("revert", settled_script("kvraft revert key/ --prefix --to $(<revision) --yes")),
 ];
 
 const PROMPT: &[Row] = &[
-    row("prompt", write("kvraft client --ch-capacity 64 <script")),
-    row("log", read("kvraft log \"$DATA\"")),
-    row("replay", read("kvraft replay \"$DATA\"")),
+    row("prompt", settled_script("kvraft client --ch-capacity 64 <script")),
+    row("log", script("kvraft log \"$DATA\"")),
+    row("replay", script("kvraft replay \"$DATA\"")),
 ];
 
-const WHO: &[Row] = &[row("who", read("kvraft who key/ --prefix --from audit.log*"))];
+const WHO: &[Row] = &[row("who", script("kvraft who key/ --prefix --from audit.log*"))];
 
-const FOLLOW: &[Row] =
-    &[row("follow", write("until_output 'Stop etcd now' kvraft follow --from $SOURCE --finish"))];
+const FOLLOW: &[Row] = &[row(
+    "follow",
+    settled_script("until_output 'Stop etcd now' kvraft follow --from $SOURCE --finish"),
+)];
 
-const COORDINATED: &[Row] = &[row("coordinator", write("kvraft client --coord $COORD <script"))];
+const COORDINATED: &[Row] =
+    &[row("coordinator", settled_script("kvraft client --coord $COORD <script"))];
 
 const TRACED: &[Row] = &[
-    row("traced", write("kvraft client --coord $COORD --tracing-server $TRACING <script")),
-    row("trace-check", read("kvraft trace check trace_output.log")),
-    row("trace-verify", read("kvraft trace verify trace_output.log")),
-    row("trace-convert", read("kvraft trace convert --to html trace_output.log -o run.html")),
+    row("traced", settled_script("kvraft client --coord $COORD --tracing-server $TRACING <script")),
+    row("trace-check", script("kvraft trace check trace_output.log")),
+    row("trace-verify", script("kvraft trace verify trace_output.log")),
+    row("trace-convert", script("kvraft trace convert --to html trace_output.log -o run.html")),
 ];
 
 const SIMULATION: &[Row] = &[
     row(
         "sim-html",
-        read(
+        script(
             "kvraft sim --seed 1 --plain --seconds 5 --clients 4 --ops-max $COUNT \
              --history run.jsonl --html run.html",
         ),
     ),
-    row("check", read("kvraft check run.jsonl")),
+    row("check", script("kvraft check run.jsonl")),
 ];
 
 const SEARCH: &[Row] = &[
-    row("sim", read("kvraft sim --seeds 0..$COUNT")),
-    row("sim-shrink", read("repeat violates kvraft sim --example stale-read --shrink")),
+    row("sim", script("kvraft sim --seeds 0..$COUNT")),
+    row("sim-shrink", script("repeat violates kvraft sim --example stale-read --shrink")),
 ];
 
-const fn on(servers: Kind, count: u32, unit: &'static str, rows: &'static [Row]) -> Scenario {
+const fn scenario(servers: Kind, count: u32, unit: &'static str, rows: &'static [Row]) -> Scenario {
     Scenario { servers, count, unit, preparation: None, rows }
 }
 
@@ -153,25 +171,25 @@ const fn row(name: &'static str, kvraft: Script) -> Row {
 
 /// A row with the same script for both systems.
 const fn both(name: &'static str, script: Script) -> Row {
-    row(name, script).beside(script.text)
+    row(name, script).with_etcd(script.text)
 }
 
-const fn read(text: &'static str) -> Script {
-    Script { text, is_write: false }
+const fn script(text: &'static str) -> Script {
+    Script { text, needs_settling: false }
 }
 
-const fn write(text: &'static str) -> Script {
-    Script { text, is_write: true }
+const fn settled_script(text: &'static str) -> Script {
+    Script { text, needs_settling: true }
 }
 
 impl Scenario {
-    const fn after(self, preparation: Script) -> Self {
+    const fn with_preparation(self, preparation: Script) -> Self {
         Self { preparation: Some(preparation), ..self }
     }
 }
 
 impl Row {
-    const fn beside(self, etcd: &'static str) -> Self {
+    const fn with_etcd(self, etcd: &'static str) -> Self {
         Self { etcd: Some(etcd), ..self }
     }
 

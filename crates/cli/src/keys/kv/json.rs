@@ -14,7 +14,7 @@ use crate::common::json::{Json, header, list, object, optional, plain, record};
 /// Nested transactions deeper than this are not printed. The server's own nesting limit is lower.
 const DEPTH_MAX: usize = 128;
 
-pub(super) fn of(reply: Reply) -> Json {
+pub(super) fn from_reply(reply: Reply) -> Json {
     match reply {
         Reply::Put(response) => put(&response),
         Reply::Range(response, _) => range(response),

@@ -57,7 +57,7 @@ impl Reply {
 
     pub(super) fn write(self, out: &mut impl Write, write_out: WriteOut) -> io::Result<()> {
         if write_out == WriteOut::Json {
-            return write_json_line(out, &json::of(self));
+            return write_json_line(out, &json::from_reply(self));
         }
         match &self {
             Self::Put(response) => simple::put(out, response),

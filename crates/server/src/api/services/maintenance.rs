@@ -15,7 +15,7 @@ use super::{
     GrpcRequest, GrpcResult, Service,
     errors::{self, Certainty},
     expect_reply, membership,
-    reply::outcome,
+    reply::outcome_or_elapsed,
 };
 use crate::runtime::driver::TableRequest;
 
@@ -149,7 +149,7 @@ impl Service {
         let deadline = Instant::now() + self.0.request_timeout;
         loop {
             let pending = self.0.driver.request(0, |_| ClientRequest::Transfer { to });
-            let outcome = outcome(deadline, pending, Certainty::Unknown);
+            let outcome = outcome_or_elapsed(deadline, pending, Certainty::Unknown);
             let refusal = match outcome.await.map_err(|_| membership::transfer_too_long())?? {
                 Outcome::Transferred(Ok(_)) => return Ok(()),
                 Outcome::Transferred(Err(refusal)) => refusal,

@@ -23,7 +23,7 @@ pub(super) use expect_reply;
 
 /// Waits until `deadline` for the outcome of a submitted request. An overloaded driver is reported
 /// as [`Failure::Busy`]. `certainty` applies if the server stops before it replies.
-pub(super) async fn outcome(
+pub(super) async fn outcome_or_elapsed(
     deadline: Instant,
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
@@ -51,14 +51,14 @@ async fn wait_for_reply(
     timeout_at(deadline, pending.reply()).await
 }
 
-/// Like [`outcome`], with an error for a timeout. Also records whether the request may have had an
-/// effect.
+/// Like [`outcome_or_elapsed`], but converts a timeout to a `Status`. Also records whether the
+/// request may have had an effect.
 pub(super) async fn outcome_by(
     deadline: Instant,
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
 ) -> Result<Outcome, Status> {
-    let outcome = outcome(deadline, pending, certainty).await;
+    let outcome = outcome_or_elapsed(deadline, pending, certainty).await;
     let is_rejected = matches!(
         outcome,
         Ok(Ok(Outcome::Failed(_) | Outcome::Done(Err(_)) | Outcome::Changed(Err(_))))
