@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - a read index covers all entries that were committed when the read arrived;
-//! - a quorum has answered heartbeats that were sent after that arrival, or a read lease has held;
+//! - a quorum has answered heartbeats that were sent after that arrival, or a read lease has held.
+//!   A follower that forms a quorum with its leader may instead have asked it after that arrival;
 //! - a read lease ends before the election timeout of a quorum, allowing for clock drift;
 //! - it rests on no heartbeat from before a pause, a suspend or a change of the members;
 //! - there is none in a term whose leader has asked a successor to campaign;
@@ -49,6 +50,8 @@ struct Leadership {
     sent: BTreeMap<(MemberId, u64), Heartbeat>,
     /// The newest heartbeat that each follower has answered.
     answered: BTreeMap<MemberId, Heartbeat>,
+    /// The time of each follower's last read index request.
+    asked_at: BTreeMap<MemberId, Instant>,
     /// The configurations of the term by index, each with the last time at which it was active.
     configurations: BTreeMap<Index, (Arc<Members>, Instant)>,
     /// The last turn in which the answers justified a read lease.
@@ -108,16 +111,23 @@ impl Observer for Confirmations {
 impl Confirmations {
     /// Whether the leader of this server's last turn is known to have led at or after `since`.
     pub(crate) fn is_confirmed(&self, id: MemberId, since: Instant) -> bool {
-        let [first, last] = self.terms[&id];
-        self.leaderships.range(first..=last).any(|(_, leadership)| {
+        self.leaderships_of(id).any(|leadership| {
             leadership.leased_at >= Some(since)
                 || leadership.has_quorum(since, |sent| sent.world >= since)
         })
     }
 
+    /// The leaders of the terms in this server's last turn.
+    fn leaderships_of(&self, id: MemberId) -> impl Iterator<Item = &Leadership> {
+        let [first, last] = self.terms[&id];
+        self.leaderships.range(first..=last).map(|(_, leadership)| leadership)
+    }
+
     fn check_read(&mut self, id: MemberId, ticket: Ticket, index: Index) {
         let Some((arrival, committed)) = self.reads.remove(&(id, ticket)) else { return };
-        let mistake = if !self.is_confirmed(id, arrival) {
+        let is_confirmed = self.is_confirmed(id, arrival)
+            || self.leaderships_of(id).any(|it| it.is_confirmed_by_request(id, arrival));
+        let mistake = if !is_confirmed {
             "no quorum had confirmed the leader since the read arrived".to_owned()
         } else if index < committed && !self.had_excess_drift {
             format!("entry {committed} was committed before the read arrived")
@@ -170,6 +180,9 @@ impl Confirmations {
                     leadership.answered.insert(from, sent);
                 }
             }
+            (Body::ReadRequest { .. }, Some(leadership)) => {
+                leadership.asked_at.insert(from, world.now);
+            }
             (Body::TimeoutNow, Some(leadership)) => leadership.has_successor = true,
             (Body::VoteRequest { transfer: true, .. }, _) => _ = self.transfers.insert(term),
             (Body::VoteRequest { .. } | Body::VoteAnswer { granted: true }, _) => {
@@ -194,6 +207,15 @@ impl Confirmations {
 }
 
 impl Leadership {
+    /// Whether `follower` has asked for a read index at or after `since`, and formed a quorum with
+    /// the leader in a configuration that was active at or after `since`.
+    fn is_confirmed_by_request(&self, follower: MemberId, since: Instant) -> bool {
+        let is_pair = |id| id == self.id || id == follower;
+        let mut configurations = self.configurations.values();
+        self.asked_at.get(&follower).is_some_and(|at| *at >= since)
+            && configurations.any(|(members, until)| *until >= since && members.is_quorum(is_pair))
+    }
+
     /// Whether a quorum has answered recent heartbeats, in a configuration that was active at or
     /// after `since`.
     fn has_quorum(&self, since: Instant, is_recent: impl Fn(&Heartbeat) -> bool) -> bool {
