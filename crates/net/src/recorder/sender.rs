@@ -8,8 +8,9 @@ use crate::tls::{Stream, TlsSettings};
 use tokio::{
     io::{ReadHalf, WriteHalf, split},
     runtime::Handle,
+    sync::Mutex,
     task::JoinHandle,
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep_until, timeout, timeout_at},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -81,15 +82,22 @@ async fn send_records(
     stop: CancellationToken,
 ) {
     let mut drops = DropLog { logged: 0, next: Instant::now() };
-    if stop.run_until_cancelled(reconnect_loop(&outbox, &address, &tls, &mut drops)).await.is_some()
-    {
-        // Do not reconnect: if two processes took turns using one identity, their record numbers
-        // would collide and both would lose records.
-        outbox.buffer().on_replaced();
-        tracing::warn!(%address, "tracing stopped: another process uses the same tracing identity");
-        return;
-    }
-    let flushed = timeout(FLUSH_TIMEOUT, flush_and_close(&outbox, &address, &tls)).await;
+    let in_flight = Mutex::new(());
+    let deadline = tokio::select! {
+        biased;
+        deadline = wait_for_stop(&stop, &in_flight) => deadline,
+        () = reconnect_loop(&outbox, &address, &tls, &in_flight, &mut drops) => {
+            // Do not reconnect: if two processes took turns using one identity, their record
+            // numbers would collide and both would lose records.
+            outbox.buffer().on_replaced();
+            tracing::warn!(
+                %address,
+                "tracing stopped: another process uses the same tracing identity"
+            );
+            return;
+        }
+    };
+    let flushed = timeout_at(deadline, flush_and_close(&outbox, &address, &tls)).await;
     let count = outbox.buffer().waiting.len();
     if !matches!(flushed, Ok(Ok(()))) && count > 0 {
         tracing::warn!(count, "trace records did not reach the tracing server before shutdown");
@@ -98,8 +106,24 @@ async fn send_records(
     drops.log(&outbox);
 }
 
+/// Waits for the stop and for the batch in flight, and returns the deadline of the last flush. That
+/// flush opens a new connection, after which the tracing server would mistake a batch on the old
+/// one for that of a replaced process.
+async fn wait_for_stop(stop: &CancellationToken, in_flight: &Mutex<()>) -> Instant {
+    stop.cancelled().await;
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    drop(timeout(FLUSH_TIMEOUT / 2, in_flight.lock()).await);
+    deadline
+}
+
 /// Sends records and reconnects. Returns only if another process takes over this node's name.
-async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops: &mut DropLog) {
+async fn reconnect_loop(
+    outbox: &Outbox,
+    address: &str,
+    tls: &TlsSettings,
+    in_flight: &Mutex<()>,
+    drops: &mut DropLog,
+) {
     let mut is_logged = false;
     let mut response_timeout = RESPONSE_TIMEOUT_MIN;
     loop {
@@ -107,7 +131,7 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
         let Err(error) = match connect(outbox, address, tls, response_timeout).await {
             Ok(link) => {
                 is_logged = false;
-                send_until_error(outbox, link, drops).await
+                send_until_error(outbox, link, in_flight, drops).await
             }
             Err(error) => Err(error),
         };
@@ -161,11 +185,14 @@ async fn connect(
 async fn send_until_error(
     outbox: &Outbox,
     mut link: Link,
+    in_flight: &Mutex<()>,
     drops: &mut DropLog,
 ) -> io::Result<Infallible> {
     let mut pacer = Pacer::new(Instant::now());
     loop {
+        let sending = in_flight.lock().await;
         let is_full = send_batch(outbox, &mut link).await?;
+        drop(sending);
         drops.log(outbox);
         if is_full {
             continue;
