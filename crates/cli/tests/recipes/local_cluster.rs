@@ -86,7 +86,12 @@ fn reconnected_server_catches_up_and_all_exit_cleanly() {
         kvraft cluster disconnect follower
         kvraft put color green --local
         kvraft cluster reconnect all --wait
-        for n in 1 2 3; do kvraft log data/server-$n/data >$n.log; done
+        # The leader raises the cluster version at a time of its own, even after the puts.
+        for n in 1 2 3; do
+            until kvraft log data/server-$n/data >$n.log && grep -q RaiseVersion $n.log; do
+                sleep 0.1
+            done
+        done
         kvraft cluster stop
         wait $!";
     let (root, _) = run("cluster-reconnect", script);
