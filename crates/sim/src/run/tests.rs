@@ -63,7 +63,7 @@ fn stage_timeout_describes_the_unfinished_work() {
         ("", Stage::Quorum, operator, "fails a write with"),
         ("large-values 2 1000", Stage::Cleanup, operator, "a large value is not written"),
         ("reclaim", Stage::Cleanup, operator, "the last outcome was"),
-        ("expect-low-latency\nset network-loss 200000", Stage::Faults, 1, " took "),
+        ("expect-low-latency\nset network-loss 300000", Stage::Faults, 1, " took "),
     ] {
         let plan = format!("set first-phase 1s\n{lines}");
         let mut run = Simulation::new(&plan.parse().unwrap(), false).unwrap();
