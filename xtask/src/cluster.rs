@@ -111,7 +111,8 @@ impl Cluster {
 
     /// Writes a certificate to `folder`, which the servers present from their next start on.
     pub(crate) fn enable_client_tls(&mut self, folder: &Path) -> Result<()> {
-        let files = Authority::create(folder, "authority")?.issue("server")?;
+        let hosts = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
+        let files = Authority::create(folder, "authority")?.issue_for_hosts("server", hosts)?;
         for server in &mut self.servers {
             server.has_client_tls = true;
             server.flags.push(format!("--cert-file={}", files.certificate.display()));

@@ -18,7 +18,9 @@ import {
 
 // etcdctl reads these variables, too.
 const { ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_USER } = process.env;
-const hosts = (ETCDCTL_ENDPOINTS ?? "127.0.0.1:2379").split(",");
+const endpoints = ETCDCTL_ENDPOINTS ?? "127.0.0.1:2379";
+// gRPC sends the endpoint's host as the TLS server name, and Node rejects an IP address there.
+const hosts = endpoints.replaceAll("127.0.0.1", "localhost").split(",");
 
 const clients = [];
 

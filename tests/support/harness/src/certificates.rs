@@ -41,7 +41,12 @@ impl Authority {
 
     /// Issues a certificate for 127.0.0.1, with `name` as its common name and its file name.
     pub fn issue(&self, name: &str) -> Result<Certificate> {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()])?;
+        self.issue_for_hosts(name, vec!["127.0.0.1".to_owned()])
+    }
+
+    /// As [`Self::issue`], for these host names and IP addresses.
+    pub fn issue_for_hosts(&self, name: &str, hosts: Vec<String>) -> Result<Certificate> {
+        let mut params = CertificateParams::new(hosts)?;
         params.distinguished_name.push(DnType::CommonName, name);
         // Required by Python 3.13 and later.
         params.use_authority_key_identifier_extension = true;
