@@ -56,7 +56,7 @@ pub(crate) const QUICK_TOOLS: &[&str] = &["etcdctl", "go", "python3"];
 
 const KUBERNETES_TOOLS: &[&str] = &["kube-apiserver", "kube-controller-manager", "kubectl"];
 pub(crate) const CHART_TOOLS: &[&str] =
-    &["helm", "kube-apiserver", "kube-controller-manager", "kubectl", "weed"];
+    &["helm", "jq", "kube-apiserver", "kube-controller-manager", "kubectl", "weed"];
 
 /// The longest allowed pause between writes when a leader is killed, including the startup time of
 /// `etcdctl`.

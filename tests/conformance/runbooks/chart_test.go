@@ -25,9 +25,13 @@ func updateReleasedManifest(t *testing.T) {
 	n := startKubernetes(t)
 	n.operate("kubectl apply -f testdata/released-manifest.yml; " + rollout)
 	n.output(n.inPod("kvraft-0", "put color blue"))
-	n.operate("kubectl apply -f work/packaging/kubernetes.yml")
-	generation := n.output("kubectl get statefulset kvraft -o jsonpath={.metadata.generation}")
-	n.equal("the generation, whose change would restart the pods", generation, "1")
+	// A change of the template restarts the pods. The changelog announces only this variable.
+	const printTemplate = `kubectl get statefulset kvraft -o json | jq '.spec.template |
+		del(.spec.containers[].env[] | select(.name == "ETCD_LOAD_BALANCER"))'`
+	released := n.output(printTemplate)
+	n.operate("kubectl apply -f work/packaging/kubernetes.yml; " + rollout)
+	n.equal("the pod template", n.output(printTemplate), released)
+	n.expectColor("kvraft-0", "blue", "")
 
 	n.setValues("image: kvraft\ninitialClusterState: existing\nresources: {limits: {memory: 128Mi}}")
 	n.followGuide("--take-ownership")
