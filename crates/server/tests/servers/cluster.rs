@@ -96,7 +96,7 @@ async fn errors_and_responses_match_etcd() {
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.leader, configs[leader].member.0);
     assert!(status.db_size > 0);
-    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.4", "3.6.0"));
+    assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.6.0"));
     assert!(status.downgrade_info.is_some_and(|info| !info.enabled));
     let refused = maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);

@@ -21,7 +21,7 @@ use crate::runtime::driver::TableRequest;
 
 /// The etcd version whose API is served, and whose test suite is run here. Clients enable features
 /// based on this string, some on its patch number, so it is not this program's version.
-pub(crate) const ETCD_VERSION: &str = "3.7.4";
+pub(crate) const ETCD_VERSION: &str = "3.7.5";
 
 /// The cluster version, whose patch number is always 0.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
