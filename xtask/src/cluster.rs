@@ -11,7 +11,7 @@ use kvraft_launcher::{Program, without_settings};
 use kvraft_ports::free_ports;
 use serde_json::Value;
 
-use crate::run::{json_output, output, wait_for};
+use crate::run::{json_output, output, target_folder, wait_for, workspace_root};
 
 /// Timeout for a cluster to start, elect a leader or converge.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
@@ -339,4 +339,25 @@ pub(crate) fn etcdctl_at(program: &Path, endpoints: &str) -> Command {
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoints}"));
     command.args(["--dial-timeout=2s", "--command-timeout=10s"]);
     command
+}
+
+/// Copies the servers' logs out of a temporary `folder`, and prints where they are.
+pub(crate) fn keep_logs(folder: &Path) {
+    match copy_logs(folder) {
+        Ok(kept) => println!("the servers' logs are in {}", kept.display()),
+        Err(error) => println!("cannot keep the servers' logs: {error:#}"),
+    }
+}
+
+fn copy_logs(folder: &Path) -> Result<PathBuf> {
+    let name = folder.file_name().context("the folder has no name")?.to_string_lossy();
+    let kept = target_folder(&workspace_root())?.join(format!("tmp/logs{name}"));
+    std::fs::create_dir_all(&kept)?;
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.path().extension().is_some_and(|it| it == "log") {
+            std::fs::copy(entry.path(), kept.join(entry.file_name()))?;
+        }
+    }
+    Ok(kept)
 }

@@ -32,13 +32,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
 
-use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
+use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl, keep_logs};
 use crate::load::{Load, Writer, check, verify_writes};
 use crate::part::Part;
 use crate::processes::Guard;
 use crate::run::{
-    Step, build_kvraft, kvraft_path, need_tools_of, output, run_all_steps, run_steps,
-    target_folder, wait_for, workspace_root,
+    Step, build_kvraft, kvraft_path, need_tools_of, output, run_all_steps, run_steps, wait_for,
 };
 use crate::tools::need;
 
@@ -244,26 +243,7 @@ fn on_cluster<T>(
 ) -> Result<T> {
     let folder = tempfile::tempdir()?;
     let cluster = Cluster::start(binary, folder.path(), spare_count, arguments);
-    cluster.and_then(|mut cluster| work(&mut cluster)).inspect_err(|_| {
-        match keep_logs(folder.path()) {
-            Ok(kept) => println!("the servers' logs are in {}", kept.display()),
-            Err(error) => println!("cannot keep the servers' logs: {error:#}"),
-        }
-    })
-}
-
-/// Copies the logs in `folder` to a new folder in `target/tmp`, and returns that.
-fn keep_logs(folder: &Path) -> Result<PathBuf> {
-    let name = folder.file_name().context("the folder has no name")?.to_string_lossy();
-    let kept = target_folder(&workspace_root())?.join(format!("tmp/conformance{name}"));
-    std::fs::create_dir_all(&kept)?;
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.path().extension().is_some_and(|it| it == "log") {
-            std::fs::copy(entry.path(), kept.join(entry.file_name()))?;
-        }
-    }
-    Ok(kept)
+    cluster.and_then(|mut cluster| work(&mut cluster)).inspect_err(|_| keep_logs(folder.path()))
 }
 
 /// `kvraft cluster`, as the README starts it.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::peak::peak_mib;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, keep_logs};
 use crate::conformance::Go;
 use crate::run::{json_output, target_folder, wait_for};
 
@@ -48,7 +48,8 @@ pub(super) fn check_loads(root: &Path, binary: &Path, chosen: &[String]) -> Resu
         let pids = Mutex::new(cluster.pids());
         let mut load = Command::new(&client);
         load.args(["-load", name, "-duration", duration, "-endpoints", &cluster.endpoints()]);
-        let (report, load_mib) = peak_mib(&pids, || json_output(&mut load))?;
+        let (report, load_mib) =
+            peak_mib(&pids, || json_output(&mut load)).inspect_err(|_| keep_logs(folder.path()))?;
         let ((), join_mib) = peak_mib(&pids, || {
             cluster.kvraft(&["put", "after", "the load"])?;
             cluster.known.iter().try_for_each(|at| cluster.caught_up(*at))?;
