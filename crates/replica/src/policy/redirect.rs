@@ -7,9 +7,11 @@
 //!
 //! Invariants:
 //! - only a call without any effect is held or redirected;
-//! - from its second return on, a call is held for at least `min(its age, 5/4 * request timeout)`,
-//!   unless its client must reconnect. Its attempts therefore last about as long as with etcd,
-//!   where each takes one request timeout;
+//! - once it is older than the request timeout, a returning call is held for at least
+//!   `min(its age, 5/4 * request timeout)`, unless its client must reconnect. Its attempts
+//!   therefore last about as long as with etcd, where each takes one request timeout;
+//! - a younger call is held for at most `max(its age / 3, HOLD_MIN)`. A client's calls share one
+//!   round robin, so even beside healthy members, about every second attempt returns here;
 //! - the call of a client that does not retry waits for the request timeout, unless etcd would have
 //!   failed it too;
 //! - at most `CALL_COUNT_MAX` calls are remembered. Any further call gets the longest hold.
@@ -277,11 +279,13 @@ impl Redirector {
             }
             None => (call, History { first_at: now, redirect_count: 0, expires_at: now }),
         };
+        let age = now.since(first_at);
         let hold = match redirect_count {
             0 => Duration::ZERO,
             // A longer hold would make the return to the next member look like a new call.
             1 => HOLD_MIN,
-            _ => now.since(first_at).max(HOLD_MIN).min(hold_max),
+            _ if age < timeout => (age / 3).max(HOLD_MIN).min(hold_max),
+            _ => age.max(HOLD_MIN).min(hold_max),
         };
         let return_time_max = match redirect_count {
             _ if call.is_stream => REOPEN_TIME_MAX,

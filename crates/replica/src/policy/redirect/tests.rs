@@ -35,7 +35,7 @@ fn attempts_last_as_long_as_with_etcd_if_all_members_redirect() {
             let ends = attempt_ends(member_count, round_trip, request(b"k", Instant::NEVER));
             assert!(ends[99] >= TIMEOUT * 100, "{member_count} members: {:?}", ends[99]);
             let early_count = ends.iter().filter(|end| **end < millis(5000)).count();
-            assert!(early_count <= 4 + 2 * member_count, "{member_count} members: {early_count}");
+            assert!(early_count <= 10 + 2 * member_count, "{member_count} members: {early_count}");
         }
     }
 }
@@ -43,7 +43,15 @@ fn attempts_last_as_long_as_with_etcd_if_all_members_redirect() {
 #[test]
 fn stream_is_reopened_a_few_times_per_minute() {
     let ends = attempt_ends(1, millis(100), CallId::of_stream(1, "Watch", Instant::NEVER));
-    assert!(ends[10] > Duration::from_secs(60), "{:?}", ends[10]);
+    assert!(ends[14] > Duration::from_secs(60), "{:?}", ends[14]);
+}
+
+#[test]
+fn call_that_returns_ten_times_by_chance_loses_less_than_three_seconds() {
+    for call in [request(b"k", Instant::NEVER), CallId::of_stream(1, "Watch", Instant::NEVER)] {
+        let ends = attempt_ends(1, millis(1), call);
+        assert!(ends[9] < Duration::from_secs(3), "{:?}", ends[9]);
+    }
 }
 
 #[test]

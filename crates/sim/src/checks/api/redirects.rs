@@ -3,8 +3,9 @@
 //! - The request can never take effect: no leader has accepted it, or can still receive it.
 //!   `Responses` checks that for commands, against the log.
 //! - A cut-off server rejects only the requests of clients that would retry.
-//! - A call that keeps returning uses up few attempts: after two quick redirects, each hold doubles
-//!   its age, until a hold lasts a request timeout. No hold lasts two.
+//! - A call that keeps returning uses up few attempts: after two quick redirects, each hold adds a
+//!   third to its age. From an age of one request timeout on, a hold lasts that long. No hold lasts
+//!   two request timeouts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -104,7 +105,9 @@ impl Redirects {
         self.returning.insert(call, Returns { first_at, last_at: redirect.at, count: count + 1 });
         let timeout = world.config.request_time_max();
         let hold = redirect.at.since(now);
-        if count >= 2 && hold < now.since(first_at).min(timeout) {
+        let age = now.since(first_at);
+        let hold_min = if age < timeout { age / 3 } else { timeout };
+        if count >= 2 && hold < hold_min {
             return Some("uses up the attempts of a call that keeps returning");
         }
         (hold >= timeout * 2).then_some("holds a call that another server could serve")
