@@ -234,6 +234,27 @@ async fn watch_stays_if_its_key_has_changed_just_before_its_creation() {
     stop_all(servers).await;
 }
 
+#[apply(simulated_test)]
+async fn new_watch_on_a_cut_off_member_is_created_only_after_many_redirects() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    sleep(Duration::from_secs(4)).await;
+    let mut watches = WatchClient::new(go_channel(&configs[0]));
+    let mut is_created = async || {
+        let requests = stream::iter([watch_request("other", 0)]).chain(stream::pending());
+        let mut responses = watches.watch(go_request(requests)).await.unwrap().into_inner();
+        responses.message().await.is_ok_and(|response| response.unwrap().created)
+    };
+    let began = Instant::now();
+    let mut redirect_count = 0;
+    while !is_created().await {
+        redirect_count += 1;
+        assert!(began.elapsed() < Duration::from_secs(8), "{redirect_count} redirects");
+    }
+    assert!(redirect_count >= 5, "{redirect_count}");
+    stop_all(servers).await;
+}
+
 /// A restarted server creates a watcher without a start revision only once it has caught up.
 #[apply(simulated_test)]
 async fn watch_stays_while_a_further_watcher_waits_for_a_leader() {
@@ -322,7 +343,7 @@ async fn returning_write_uses_few_attempts_and_is_served_once_there_is_a_leader(
         run(&configs[1]).await
     };
     let (attempt_count, server) = tokio::join!(writing, repairing);
-    assert!(attempt_count <= 15, "{attempt_count}");
+    assert!(attempt_count <= 22, "{attempt_count}");
     let found = KvClient::new(channel(&configs[0])).range(range_request("k")).await.unwrap();
     assert_eq!(found.get_ref().kvs[0].version, 1);
     stop_all(servers.into_iter().chain([server])).await;

@@ -90,6 +90,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
         response.extensions_mut().insert(refusal);
         return Ok(response);
     }
+    let postponement = redirect.as_ref().and_then(|redirect| redirect.postponement());
     let kind = client_of(&head.headers);
     let end_conditions = service.watch_conditions(&MetadataMap::from_headers(head.headers));
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
@@ -106,6 +107,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
         count,
         kind,
         redirect,
+        postponement,
         has_watched: false,
         unchecked: None,
     };
@@ -182,6 +184,8 @@ struct Client {
     count: WatchStreamCount,
     kind: redirect::Client,
     redirect: Option<Box<WatchRedirect>>,
+    /// Must complete before the first request is read.
+    postponement: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Whether a watcher has been requested on this stream, and admitted.
     has_watched: bool,
     /// A response that is held back for a permission check, because users or roles changed before
@@ -212,6 +216,8 @@ impl Client {
             let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
             let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
+                OptionFuture::from(self.postponement.as_mut()).await;
+                self.postponement = None;
                 match requests {
                     Some(requests) => requests.message().await,
                     None => std::future::pending().await,

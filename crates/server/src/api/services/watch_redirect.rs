@@ -6,6 +6,8 @@
 //! - it ends only if its [`Watchers`] resume without a loss or a repeat, or if the disk is full,
 //!   which would end an etcd process. Otherwise it stays, as in etcd.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvraft_kv::{WatchRequest, WatchResponse, decode_events};
@@ -25,6 +27,9 @@ use crate::api::auth::{Tokens, token};
 
 /// Bounds the memory of the watchers that test a resumption.
 const REPLAY_COUNT_MAX: usize = 1000;
+
+/// Exceeds the holds of a stream that returns by chance, while other members are healthy.
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(1);
 
 enum Stage {
     /// The future completes when the stream is due for a redirect.
@@ -61,6 +66,18 @@ impl WatchRedirect {
 
     pub(super) fn refusal(&self) -> Option<RefusedStream> {
         self.stream.refusal()
+    }
+
+    /// The wait before the first request of a stream that opens on an unavailable server. Handling
+    /// that request could block the redirect, or create a watcher that must stay here. The wait is
+    /// limited, because etcd creates a watcher even without a leader.
+    pub(super) fn postponement(&self) -> Option<BoxFuture<'static, ()>> {
+        self.stream.cause()?;
+        let service = self.service.clone();
+        Some(Box::pin(async move {
+            let recovery = service.status_cache().wait_until_available();
+            drop(tokio::time::timeout(POSTPONEMENT_MAX, recovery).await);
+        }))
     }
 
     pub(super) fn on_request(&mut self, request: &WatchRequest) {
