@@ -10,8 +10,9 @@
 //! - once it is older than the request timeout, a returning call is held for at least
 //!   `min(its age, 5/4 * request timeout)`, unless its client must reconnect. Its attempts
 //!   therefore last about as long as with etcd, where each takes one request timeout;
-//! - a younger call is held for at most `max(its age / 3, HOLD_MIN)`. A client's calls share one
-//!   round robin, so even beside healthy members, about every second attempt returns here;
+//! - a younger call is held for at most `max(its age / 3, HOLD_MIN)`. These holds are short because
+//!   a client's calls share one round-robin balancer: about half of a call's retries reach this
+//!   member again, although other members are healthy;
 //! - the call of a client that does not retry waits for the request timeout, unless etcd would have
 //!   failed it too;
 //! - at most `CALL_COUNT_MAX` calls are remembered. Any further call gets the longest hold.

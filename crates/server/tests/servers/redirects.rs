@@ -354,7 +354,7 @@ async fn is_asked_to_reconnect(config: &ServerConfig) -> bool {
     let socket = TcpStream::connect(config.listen_client).await.unwrap();
     let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
     tokio::spawn(connection);
-    for _ in 0..12 {
+    for _ in 0..15 {
         let request = http::Request::post("http://service/etcdserverpb.KV/Range")
             .header("content-type", "application/grpc")
             .header("user-agent", "grpc-go/1.80.0")

@@ -47,7 +47,7 @@ fn stream_is_reopened_a_few_times_per_minute() {
 }
 
 #[test]
-fn call_that_returns_ten_times_by_chance_loses_less_than_three_seconds() {
+fn first_ten_redirects_delay_a_call_by_less_than_three_seconds() {
     for call in [request(b"k", Instant::NEVER), CallId::of_stream(1, "Watch", Instant::NEVER)] {
         let ends = attempt_ends(1, millis(1), call);
         assert!(ends[9] < Duration::from_secs(3), "{:?}", ends[9]);

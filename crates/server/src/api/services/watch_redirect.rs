@@ -28,7 +28,8 @@ use crate::api::auth::{Tokens, token};
 /// Bounds the memory of the watchers that test a resumption.
 const REPLAY_COUNT_MAX: usize = 1000;
 
-/// Exceeds the holds of a stream that returns by chance, while other members are healthy.
+/// The longest delay before a new stream's first request is read. It exceeds each of a stream's
+/// early holds, so the stream is redirected before it has a watcher.
 const POSTPONEMENT_MAX: Duration = Duration::from_secs(1);
 
 enum Stage {

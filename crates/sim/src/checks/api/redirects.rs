@@ -3,9 +3,9 @@
 //! - The request can never take effect: no leader has accepted it, or can still receive it.
 //!   `Responses` checks that for commands, against the log.
 //! - A cut-off server rejects only the requests of clients that would retry.
-//! - A call that keeps returning uses up few attempts: after two quick redirects, each hold adds a
-//!   third to its age. From an age of one request timeout on, a hold lasts that long. No hold lasts
-//!   two request timeouts.
+//! - A call that keeps returning uses up few attempts: from the third redirect on,
+//!   `hold >= age / 3` while `age < request timeout`, and `hold >= request timeout` afterwards. No
+//!   hold lasts two request timeouts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
