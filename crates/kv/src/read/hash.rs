@@ -195,7 +195,7 @@ fn survives_compaction(
     key: &[u8],
     budget: &mut WorkBudget,
 ) -> Result<bool, Damage> {
-    if view.index.manifest().is_some_and(|manifest| manifest.purged >= view.compacted) {
+    if view.index.manifest().is_some_and(|manifest| manifest.has_nothing_to_purge(view.compacted)) {
         return Ok(true);
     }
     let newest = view.index.find(view.records, key, view.compacted, budget)?;
@@ -225,7 +225,7 @@ impl Rule {
         if rev.tombstone {
             return Ok(false);
         }
-        if keeps_any != Some(true) {
+        if keeps_any != Some(true) || revision == view.compacted {
             return Ok(true);
         }
         // A compaction at `revision` would keep the record only if its key has not changed since.

@@ -87,6 +87,13 @@ impl Manifest {
         Ok(reader.find(&self.runs, Target::at(key, main))?.is_some_and(|entry| entry.is_live()))
     }
 
+    /// Whether a compaction at `revision` has nothing to remove: it is purged already, or every
+    /// indexed record is the newest of a live key.
+    pub(crate) fn has_nothing_to_purge(&self, revision: i64) -> bool {
+        let Totals { live_count, change_count, .. } = self.totals;
+        revision <= self.purged || (revision <= self.indexed && change_count == live_count)
+    }
+
     /// The number of entries whose records were purged.
     pub(crate) fn dead_count(&self) -> u64 {
         let entry_count: u64 = self.runs.iter().map(|run| run.entry_count).sum();
