@@ -4,8 +4,9 @@
 //!   `Responses` checks that for commands, against the log.
 //! - A cut-off server rejects only the requests of clients that would retry.
 //! - A call that keeps returning uses up few attempts: from the third redirect on,
-//!   `hold >= age / 3` while `age < request timeout`, and `hold >= request timeout` afterwards. No
-//!   hold lasts two request timeouts.
+//!   `hold >= age / 3` while `age < request timeout`, and `hold >= request timeout` afterwards.
+//! - A call soon gets its next attempt: `hold <= max(age / 3, HOLD_MIN)` within a request timeout
+//!   of its very first redirect. No hold lasts two request timeouts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use std::{
 use kvraft_base::{Instant, MemberId, Ticket};
 use kvraft_replica::{
     ClientRequest, Failure, Frame, Outcome,
-    policy::redirect::{Attempt, CallId, Decision},
+    policy::redirect::{Attempt, CallId, Decision, HOLD_MIN},
 };
 
 use crate::{
@@ -39,6 +40,8 @@ struct Request {
 pub(crate) struct Redirects {
     pending: BTreeMap<(MemberId, Ticket), Request>,
     returning: BTreeMap<(MemberId, CallId), Returns>,
+    /// The time of each call's first redirect, however long ago.
+    first_redirects: BTreeMap<(MemberId, CallId), Instant>,
 }
 
 /// The redirects of one call that have followed each other closely.
@@ -110,7 +113,12 @@ impl Redirects {
         if count >= 2 && hold < hold_min {
             return Some("uses up the attempts of a call that keeps returning");
         }
-        (hold >= timeout * 2).then_some("holds a call that another server could serve")
+        let whole_age = now.since(*self.first_redirects.entry(call).or_insert(now));
+        let is_too_long = match whole_age < timeout {
+            true => hold > (whole_age / 3).max(HOLD_MIN),
+            false => hold >= timeout * 2,
+        };
+        is_too_long.then_some("holds a call that another server could serve")
     }
 
     fn on_frame(&mut self, from: MemberId, to: MemberId, frame: &Frame, out: &mut Findings) {
