@@ -19,6 +19,7 @@
 
 mod keep_alives;
 mod peers;
+mod watch_search;
 mod watchers;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -28,6 +29,7 @@ use kvraft_base::{Instant, checksum, checksum_append, checksum_seeded};
 pub use self::{
     keep_alives::KeepAliveSearch,
     peers::Peers,
+    watch_search::WatchSearch,
     watchers::{Resumption, Watchers},
 };
 use crate::{
@@ -149,6 +151,15 @@ impl Stream {
             Unavailability::CutOff => !needs_leader,
             // Only a blocked core keeps a member from passing keep-alives to its leader.
             Unavailability::Stalled(stall) => self == Self::Watch || stall == Stall::Core,
+        }
+    }
+
+    /// The least age of an open stream at its redirect, so that its watchers are created first.
+    #[must_use]
+    pub fn age_min(self) -> Duration {
+        match self {
+            Self::Watch => HOLD_MIN,
+            Self::KeepAlive => Duration::ZERO,
         }
     }
 
@@ -301,6 +312,15 @@ impl Redirector {
         };
         self.calls.insert(call, history);
         Redirect { at, keeps_returning: redirect_count >= RECONNECT_RETURN_COUNT }
+    }
+
+    /// Remembers a stream's redirects while a [`WatchSearch`] turns it away, so that its holds keep
+    /// growing.
+    pub fn prolong(&mut self, now: Instant, call: CallId) {
+        if let Some((call, history)) = self.find(now, call) {
+            let expires_at = history.expires_at.max(now + REOPEN_TIME_MAX).min(call.deadline);
+            self.calls.insert(call, History { expires_at, ..history });
+        }
     }
 
     /// Decides whether a client that keeps returning must replace its connection of this age.

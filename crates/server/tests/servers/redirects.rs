@@ -20,8 +20,10 @@ use tokio::{
 use tonic::{Code, Request, Status, Streaming, codegen::http, transport::Channel};
 
 use super::{
-    apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, run,
-    run_all, run_with, simulated_test, soon, start_cluster, stop_all, until, watch_request,
+    apply, bounded_test, channel, cluster_configs, http_get,
+    proxy::{Cut, make_cuttable},
+    put_request, range_request, run, run_all, run_with, simulated_test, soon, start_cluster,
+    stop_all, until, watch_request,
 };
 
 const REDIRECT: &str = "there is no connection available";
@@ -234,25 +236,63 @@ async fn watch_stays_if_its_key_has_changed_just_before_its_creation() {
     stop_all(servers).await;
 }
 
+/// Opens watch streams, as a client with one endpoint does, until a watcher is created without any
+/// wait. Returns the number of redirects.
+async fn count_redirects_of_new_watch(watches: &mut WatchClient<Channel>) -> u32 {
+    let began = Instant::now();
+    for redirect_count in 0..100 {
+        let requests = stream::iter([watch_request("k", 0)]).chain(stream::pending());
+        match watches.watch(go_request(requests)).await {
+            Ok(responses) => {
+                assert!(responses.into_inner().message().await.unwrap().unwrap().created);
+                assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+                return redirect_count;
+            }
+            Err(error) => assert_eq!(error.code(), Code::Unavailable),
+        }
+    }
+    panic!("the watcher is never created");
+}
+
 #[apply(simulated_test)]
-async fn new_watch_on_a_cut_off_member_is_created_only_after_many_redirects() {
+async fn new_watch_on_a_partitioned_member_is_redirected_until_it_keeps_returning() {
+    let directory = tempfile::tempdir().unwrap();
+    let partition = Cut::new(false);
+    let mut configs = cluster_configs(directory.path(), 3);
+    make_cuttable(&mut configs, 0, &partition).await;
+    let servers = run_all(&configs).await;
+    KvClient::new(channel(&configs[0])).put(put_request("k", "")).await.unwrap();
+    partition.send_replace(true);
+    sleep(Duration::from_secs(4)).await;
+    let mut watches = WatchClient::new(go_channel(&configs[0]));
+    for _ in 0..3 {
+        assert!(count_redirects_of_new_watch(&mut watches).await >= 12);
+    }
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn new_watch_is_created_at_once_if_the_other_members_are_down() {
     let (mut servers, configs, _directory) = start().await;
     stop_all(servers.split_off(1)).await;
     sleep(Duration::from_secs(4)).await;
     let mut watches = WatchClient::new(go_channel(&configs[0]));
-    let mut is_created = async || {
-        let requests = stream::iter([watch_request("other", 0)]).chain(stream::pending());
-        let mut responses = watches.watch(go_request(requests)).await.unwrap().into_inner();
-        responses.message().await.is_ok_and(|response| response.unwrap().created)
-    };
-    let began = Instant::now();
-    let mut redirect_count = 0;
-    while !is_created().await {
-        redirect_count += 1;
-        assert!(began.elapsed() < Duration::from_secs(8), "{redirect_count} redirects");
-    }
-    assert!(redirect_count >= 5, "{redirect_count}");
+    assert_eq!(count_redirects_of_new_watch(&mut watches).await, 0);
     stop_all(servers).await;
+}
+
+/// A restarted server waits for a leader before it creates a watcher without a start revision.
+#[apply(simulated_test)]
+async fn watch_is_redirected_while_its_watcher_waits_for_a_leader() {
+    let (servers, configs, _directory) = start().await;
+    stop_all(servers).await;
+    let server = run(&configs[0]).await;
+    let began = Instant::now();
+    let requests = stream::iter([watch_request("k", 0)]).chain(stream::pending());
+    let responses = WatchClient::new(go_channel(&configs[0])).watch(go_request(requests)).await;
+    assert!(is_redirected(responses.unwrap().into_inner()).await);
+    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    stop_all([server]).await;
 }
 
 /// A restarted server creates a watcher without a start revision only once it has caught up.

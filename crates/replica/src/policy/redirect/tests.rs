@@ -165,3 +165,13 @@ fn old_client_would_repeat_the_event_at_the_revision_of_a_notification() {
         assert_eq!(watchers.resumption(21), HARMLESS);
     }
 }
+
+#[test]
+fn hold_of_a_stream_grows_across_a_slow_search() {
+    let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
+    let call = CallId::of_stream(1, "Watch", Instant::NEVER);
+    let mut redirector = Redirector::default();
+    assert_eq!(redirector.redirect(at(0), call, TIMEOUT).at, at(0));
+    (1..10).for_each(|seconds| redirector.prolong(at(seconds), call));
+    assert_eq!(redirector.redirect(at(10), call, TIMEOUT).at, at(10) + HOLD_MIN);
+}

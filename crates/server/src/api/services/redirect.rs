@@ -170,6 +170,7 @@ pub(super) struct StreamRedirect {
     account: Arc<Account>,
     kind: Stream,
     call: CallId,
+    opened_at: Instant,
     needs_leader: bool,
     has_token: bool,
 }
@@ -186,6 +187,7 @@ impl StreamRedirect {
             account: service.account(),
             kind,
             call: service.call_id((path, headers), None, Duration::ZERO),
+            opened_at: service.0.driver.now(),
             needs_leader: needs_leader(headers),
             has_token: token(headers).is_some(),
         })
@@ -198,6 +200,19 @@ impl StreamRedirect {
             && self.cause().is_some()
             && !self.account.has_refused_stream.fetch_not(Ordering::Relaxed);
         is_refused.then_some(RefusedStream)
+    }
+
+    /// Returns the error that redirects a new watch stream before it has a watcher.
+    pub(super) async fn redirect_new_watch(&self) -> Option<Status> {
+        let cause = self.cause()?;
+        let Self { service, account, .. } = self;
+        let now = service.0.driver.now();
+        let redirects = &service.0.edge.redirects;
+        redirects.redirector.lock().prolong(now, self.call);
+        let may_others_serve = redirects.may_others_serve(now, &service.published_status());
+        let redirect = account.watch_search.lock().on_new_stream(now, may_others_serve)?;
+        service.request_reconnect_if_returning(account, redirect).await;
+        Some(stream_error(cause))
     }
 
     /// The current reason to redirect the stream.
@@ -219,7 +234,8 @@ impl StreamRedirect {
             let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
             let redirect =
                 self.service.request_reconnect_if_returning(&self.account, redirect).await;
-            let until = redirect.at.min(now + self.kind.hold_max());
+            let earliest = self.opened_at + self.kind.age_min();
+            let until = redirect.at.min(now + self.kind.hold_max()).max(earliest);
             tokio::select! {
                 () = state.driver.sleep_until(until) => {}
                 () = self.service.status_cache().wait_until_available() => {}

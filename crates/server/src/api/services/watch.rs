@@ -69,12 +69,15 @@ impl HttpService<http::Request<Body>> for WatchServer {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let Self(service) = self.clone();
-        Box::pin(async { Ok(watch(service, request).unwrap_or_else(Status::into_http)) })
+        Box::pin(async { Ok(watch(service, request).await.unwrap_or_else(Status::into_http)) })
     }
 }
 
 /// Opens a watch stream. Polling the body of the response also handles the requests.
-fn watch(service: Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+async fn watch(
+    service: Service,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Status> {
     service.check_member()?;
     let (head, body) = request.into_parts();
     let encoding = encoding(&head.headers)?;
@@ -85,12 +88,16 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
     let redirect = WatchRedirect::new(&service, &head.headers).map(Box::new);
-    if let Some(refusal) = redirect.as_ref().and_then(|redirect| redirect.refusal()) {
-        let mut response = grpc_response(HeaderMap::new(), Body::empty());
-        response.extensions_mut().insert(refusal);
-        return Ok(response);
+    if let Some(stream) = redirect.as_deref().map(WatchRedirect::stream) {
+        if let Some(refusal) = stream.refusal() {
+            let mut response = grpc_response(HeaderMap::new(), Body::empty());
+            response.extensions_mut().insert(refusal);
+            return Ok(response);
+        }
+        if let Some(error) = stream.redirect_new_watch().await {
+            return Err(error);
+        }
     }
-    let postponement = redirect.as_ref().and_then(|redirect| redirect.postponement());
     let kind = client_of(&head.headers);
     let end_conditions = service.watch_conditions(&MetadataMap::from_headers(head.headers));
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
@@ -107,7 +114,6 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
         count,
         kind,
         redirect,
-        postponement,
         has_watched: false,
         unchecked: None,
     };
@@ -184,8 +190,6 @@ struct Client {
     count: WatchStreamCount,
     kind: redirect::Client,
     redirect: Option<Box<WatchRedirect>>,
-    /// Must complete before the first request is read.
-    postponement: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Whether a watcher has been requested on this stream, and admitted.
     has_watched: bool,
     /// A response that is held back for a permission check, because users or roles changed before
@@ -216,8 +220,6 @@ impl Client {
             let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
             let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
-                OptionFuture::from(self.postponement.as_mut()).await;
-                self.postponement = None;
                 match requests {
                     Some(requests) => requests.message().await,
                     None => std::future::pending().await,
@@ -254,7 +256,8 @@ impl Client {
     /// Returns the watchers that have lost their permission.
     async fn renew_permissions(&mut self) -> Result<Vec<i64>, Status> {
         loop {
-            match self.permissions.renew(&self.service).await {
+            let renewal = self.permissions.renew(&self.service);
+            match unless_redirected(self.redirect.as_deref_mut(), renewal).await? {
                 Ok(lost) => return Ok(lost),
                 Err(error) => self.outlast(error).await?,
             }
@@ -271,24 +274,25 @@ impl Client {
         if self.kind == redirect::Client::Failover || !self.has_watched {
             return Err(error);
         }
-        let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
-        tokio::select! {
-            has_recovered = self.service.wait_for_recovery(reason, Instant::NEVER) => {
-                if has_recovered { Ok(()) } else { Err(error) }
-            }
-            Some(status) = OptionFuture::from(redirected) => Err(status),
-        }
+        let recovery = self.service.wait_for_recovery(reason, Instant::NEVER);
+        let has_recovered = unless_redirected(self.redirect.as_deref_mut(), recovery).await?;
+        if has_recovered { Ok(()) } else { Err(error) }
     }
 
     async fn create(&mut self, mut request: WatchRequest) -> Result<(), Status> {
-        while let Err(error) = self.permissions.admit(&self.service, &mut request).await {
-            self.outlast(error).await?;
+        loop {
+            let admission = self.permissions.admit(&self.service, &mut request);
+            match unless_redirected(self.redirect.as_deref_mut(), admission).await? {
+                Ok(()) => break,
+                Err(error) => self.outlast(error).await?,
+            }
         }
         // A watch without a start revision starts at this server's current revision, which must not
         // be stale.
         while request.start_revision == 0
             && !self.service.gate().get().has_caught_up()
-            && let Err(error) = self.service.barrier().await
+            && let Err(error) =
+                unless_redirected(self.redirect.as_deref_mut(), self.service.barrier()).await?
         {
             self.outlast(error).await?;
         }
@@ -332,6 +336,18 @@ impl Client {
             events: Vec::new(),
         };
         Some((message, response))
+    }
+}
+
+/// Runs a `step` that can wait for the cluster. Returns the redirect's error if that is due first.
+async fn unless_redirected<T>(
+    redirect: Option<&mut WatchRedirect>,
+    step: impl Future<Output = T>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        output = step => Ok(output),
+        Some(status) = OptionFuture::from(redirect.map(WatchRedirect::reached)) => Err(status),
     }
 }
 

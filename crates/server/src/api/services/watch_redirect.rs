@@ -6,8 +6,6 @@
 //! - it ends only if its [`Watchers`] resume without a loss or a repeat, or if the disk is full,
 //!   which would end an etcd process. Otherwise it stays, as in etcd.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvraft_kv::{WatchRequest, WatchResponse, decode_events};
@@ -21,16 +19,12 @@ use tonic::{Status, codegen::http::HeaderMap};
 use super::{
     Service,
     metadata::api_version,
-    redirect::{RefusedStream, StreamRedirect, stream_error},
+    redirect::{StreamRedirect, stream_error},
 };
 use crate::api::auth::{Tokens, token};
 
 /// Bounds the memory of the watchers that test a resumption.
 const REPLAY_COUNT_MAX: usize = 1000;
-
-/// The longest delay before a new stream's first request is read. It exceeds each of a stream's
-/// early holds, so the stream is redirected before it has a watcher.
-const POSTPONEMENT_MAX: Duration = Duration::from_secs(1);
 
 enum Stage {
     /// The future completes when the stream is due for a redirect.
@@ -65,20 +59,8 @@ impl WatchRedirect {
         })
     }
 
-    pub(super) fn refusal(&self) -> Option<RefusedStream> {
-        self.stream.refusal()
-    }
-
-    /// The wait before the first request of a stream that opens on an unavailable server. Handling
-    /// that request could block the redirect, or create a watcher that must stay here. The wait is
-    /// limited, because etcd creates a watcher even without a leader.
-    pub(super) fn postponement(&self) -> Option<BoxFuture<'static, ()>> {
-        self.stream.cause()?;
-        let service = self.service.clone();
-        Some(Box::pin(async move {
-            let recovery = service.status_cache().wait_until_available();
-            drop(tokio::time::timeout(POSTPONEMENT_MAX, recovery).await);
-        }))
+    pub(super) fn stream(&self) -> &StreamRedirect {
+        &self.stream
     }
 
     pub(super) fn on_request(&mut self, request: &WatchRequest) {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
-use kvraft_replica::policy::redirect::KeepAliveSearch;
+use kvraft_replica::policy::redirect::{KeepAliveSearch, WatchSearch};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -71,6 +71,7 @@ pub(crate) struct Account {
     /// Whether the last stream that could be redirected at its opening was refused.
     pub(crate) has_refused_stream: AtomicBool,
     pub(crate) keep_alive_search: Mutex<KeepAliveSearch>,
+    pub(crate) watch_search: Mutex<WatchSearch>,
 }
 
 /// One direction of a connection.
@@ -122,6 +123,7 @@ impl Account {
             reconnect: CancellationToken::new(),
             has_refused_stream: AtomicBool::new(false),
             keep_alive_search: Mutex::default(),
+            watch_search: Mutex::default(),
         });
         pools.accounts.lock().insert(connection, Arc::downgrade(&account));
         account
