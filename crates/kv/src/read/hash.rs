@@ -225,6 +225,7 @@ impl Rule {
         if rev.tombstone {
             return Ok(false);
         }
+        // At the compaction revision, no later change can supersede the record.
         if keeps_any != Some(true) || revision == view.compacted {
             return Ok(true);
         }

@@ -154,9 +154,10 @@ impl Stream {
         }
     }
 
-    /// The least age of an open stream at its redirect, so that its watchers are created first.
+    /// The minimum time from opening a stream to redirecting it. It lets the member create the
+    /// stream's watchers first.
     #[must_use]
-    pub fn age_min(self) -> Duration {
+    pub fn redirect_age_min(self) -> Duration {
         match self {
             Self::Watch => HOLD_MIN,
             Self::KeepAlive => Duration::ZERO,
@@ -314,9 +315,9 @@ impl Redirector {
         Redirect { at, keeps_returning: redirect_count >= RECONNECT_RETURN_COUNT }
     }
 
-    /// Remembers a stream's redirects while a [`WatchSearch`] turns it away, so that its holds keep
-    /// growing.
-    pub fn prolong(&mut self, now: Instant, call: CallId) {
+    /// Keeps a stream's redirect history from expiring while a [`WatchSearch`] redirects it.
+    /// Otherwise its holds would restart from zero.
+    pub fn extend_history(&mut self, now: Instant, call: CallId) {
         if let Some((call, history)) = self.find(now, call) {
             let expires_at = history.expires_at.max(now + REOPEN_TIME_MAX).min(call.deadline);
             self.calls.insert(call, History { expires_at, ..history });

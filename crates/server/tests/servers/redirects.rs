@@ -236,8 +236,8 @@ async fn watch_stays_if_its_key_has_changed_just_before_its_creation() {
     stop_all(servers).await;
 }
 
-/// Opens watch streams, as a client with one endpoint does, until a watcher is created without any
-/// wait. Returns the number of redirects.
+/// Opens watch streams, as a client with one endpoint does, until a watcher is created. Asserts
+/// that this takes less than 0.5 s, and returns the number of redirects.
 async fn count_redirects_of_new_watch(watches: &mut WatchClient<Channel>) -> u32 {
     let began = Instant::now();
     for redirect_count in 0..100 {

@@ -87,8 +87,8 @@ impl Manifest {
         Ok(reader.find(&self.runs, Target::at(key, main))?.is_some_and(|entry| entry.is_live()))
     }
 
-    /// Whether a compaction at `revision` has nothing to remove: it is purged already, or every
-    /// indexed record is the newest of a live key.
+    /// Whether a compaction at `revision` has nothing to remove: that revision is already purged,
+    /// or the index covers it and holds only the newest record of each live key.
     pub(crate) fn has_nothing_to_purge(&self, revision: i64) -> bool {
         let Totals { live_count, change_count, .. } = self.totals;
         revision <= self.purged || (revision <= self.indexed && change_count == live_count)

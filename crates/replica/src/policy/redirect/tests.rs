@@ -167,11 +167,11 @@ fn old_client_would_repeat_the_event_at_the_revision_of_a_notification() {
 }
 
 #[test]
-fn hold_of_a_stream_grows_across_a_slow_search() {
+fn extended_history_keeps_holds_growing() {
     let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
     let call = CallId::of_stream(1, "Watch", Instant::NEVER);
     let mut redirector = Redirector::default();
     assert_eq!(redirector.redirect(at(0), call, TIMEOUT).at, at(0));
-    (1..10).for_each(|seconds| redirector.prolong(at(seconds), call));
+    (1..10).for_each(|seconds| redirector.extend_history(at(seconds), call));
     assert_eq!(redirector.redirect(at(10), call, TIMEOUT).at, at(10) + HOLD_MIN);
 }

@@ -1,8 +1,8 @@
-//! Lets the Go client's new watch stream reach another member before it has a watcher.
+//! Redirects the Go client's new watch stream before it has a watcher, because a watcher can make a
+//! later redirect [harmful](super::Resumption).
 //!
-//! A watcher that this member creates may have to [stay](super::Resumption). But etcd creates one
-//! even without a leader, and the client's `Watch` call blocks until then. So a new stream is never
-//! held: it is redirected at once, until its returns show that the client has no other endpoint.
+//! The client's `Watch` call blocks meanwhile, so these redirects have no hold. After
+//! `REDIRECT_COUNT_MAX` consecutive redirects, the member creates the watchers, as etcd does.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use kvraft_base::Instant;
 
 use super::{RECONNECT_RETURN_COUNT, Redirect};
 
+/// The consecutive redirects after which the member assumes that the client has no other endpoint.
 /// With two endpoints, about 1 in 4,000 streams returns this often by chance. The client's pauses
 /// between these attempts add up to 0.06 s at first, and to 1.2 s after many errors.
 const REDIRECT_COUNT_MAX: u32 = 12;
@@ -55,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_do_not_return_are_all_redirected() {
+    fn infrequent_streams_are_all_redirected() {
         assert_eq!(served(1500, true), [0; 0]);
     }
 

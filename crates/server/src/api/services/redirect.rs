@@ -208,7 +208,7 @@ impl StreamRedirect {
         let Self { service, account, .. } = self;
         let now = service.0.driver.now();
         let redirects = &service.0.edge.redirects;
-        redirects.redirector.lock().prolong(now, self.call);
+        redirects.redirector.lock().extend_history(now, self.call);
         let may_others_serve = redirects.may_others_serve(now, &service.published_status());
         let redirect = account.watch_search.lock().on_new_stream(now, may_others_serve)?;
         service.request_reconnect_if_returning(account, redirect).await;
@@ -234,7 +234,7 @@ impl StreamRedirect {
             let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
             let redirect =
                 self.service.request_reconnect_if_returning(&self.account, redirect).await;
-            let earliest = self.opened_at + self.kind.age_min();
+            let earliest = self.opened_at + self.kind.redirect_age_min();
             let until = redirect.at.min(now + self.kind.hold_max()).max(earliest);
             tokio::select! {
                 () = state.driver.sleep_until(until) => {}

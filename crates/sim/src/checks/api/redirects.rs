@@ -113,9 +113,9 @@ impl Redirects {
         if count >= 2 && hold < hold_min {
             return Some("uses up the attempts of a call that keeps returning");
         }
-        let whole_age = now.since(*self.first_redirects.entry(call).or_insert(now));
-        let is_too_long = match whole_age < timeout {
-            true => hold > (whole_age / 3).max(HOLD_MIN),
+        let since_first_redirect = now.since(*self.first_redirects.entry(call).or_insert(now));
+        let is_too_long = match since_first_redirect < timeout {
+            true => hold > (since_first_redirect / 3).max(HOLD_MIN),
             false => hold >= timeout * 2,
         };
         is_too_long.then_some("holds a call that another server could serve")
