@@ -44,8 +44,8 @@ pub const HOLD_MIN: Duration = Duration::from_millis(100);
 /// without it, the Go client's `KeepAliveOnce` would spin.
 pub const KEEP_ALIVE_HOLD: Duration = Duration::from_millis(25);
 
-/// The longest hold of an open keep-alive stream. The `KeepAliveOnce` calls of a client look like
-/// one returning stream if they have no deadline, and a longer hold would let their leases expire.
+/// The longest hold of a keep-alive stream. The `KeepAliveOnce` calls of a client look like one
+/// returning stream if they have no deadline, and a longer hold would let their leases expire.
 const KEEP_ALIVE_HOLD_MAX: Duration = Duration::from_millis(500);
 
 /// Streams have unlimited attempts, but each can cost a login.

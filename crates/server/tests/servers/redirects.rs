@@ -120,7 +120,7 @@ async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
 }
 
 /// Opens a stream as the Go client's `KeepAlive` does, with further metadata.
-async fn keep_alive(
+pub(super) async fn keep_alive(
     leases: &mut LeaseClient<Channel>,
     id: i64,
     metadata: &[(&'static str, &str)],

@@ -21,7 +21,7 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 
 use super::{
     apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, read_all,
-    redirects::{go_channel, go_request},
+    redirects::{go_channel, go_request, keep_alive},
     run, run_all, send_http, simulated_test, soon, stop_all, until, watch_request,
 };
 
@@ -32,6 +32,20 @@ async fn end_of<T>(mut responses: Streaming<T>) -> Status {
             Err(status) => return status,
         }
     }
+}
+
+/// A returning keep-alive stream must be held only briefly, and its client's requests for longer.
+/// Otherwise, the stream of a client with two endpoints would not move before its leases expire.
+async fn assert_keep_alive_stream_can_move(connection: Channel) {
+    let mut leases = LeaseClient::new(connection.clone());
+    for _ in 0..20 {
+        let began = Instant::now();
+        assert_eq!(keep_alive(&mut leases, 1, &[]).await.unwrap_err().code(), Code::Unavailable);
+        assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
+    }
+    let began = Instant::now();
+    KvClient::new(connection).put(go_request(put_request("k", ""))).await.unwrap_err();
+    assert!(began.elapsed() > Duration::from_millis(500), "{:?}", began.elapsed());
 }
 
 /// Blocks the core thread of a server by giving it a fatal-error handler that blocks. The handler
@@ -63,8 +77,8 @@ async fn blocked_core_ends_only_the_calls_of_clients_that_retry_and_fails_readin
     let queued = range_request("lock/2");
     while kv.range(queued.clone()).await.unwrap().into_inner().count == 0 {}
     let renewals = stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(stream::pending());
-    let mut keep_alive = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
-    keep_alive.message().await.unwrap();
+    let mut renewed = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
+    renewed.message().await.unwrap();
     let creations = stream::iter([watch_request("", 0)]);
     let watch =
         WatchClient::new(connection.clone()).watch(creations.chain(stream::pending())).await;
@@ -90,7 +104,7 @@ async fn blocked_core_ends_only_the_calls_of_clients_that_retry_and_fails_readin
     }
     let cause = "stalled: the core thread is blocked";
     let lock = lock.await.unwrap();
-    for status in [end_of(watch).await, end_of(keep_alive).await, end_of(observe).await, lock] {
+    for status in [end_of(watch).await, end_of(renewed).await, end_of(observe).await, lock] {
         assert!(status.code() == Code::Unavailable && status.message().contains(cause), "{status}");
     }
     assert!(end_of(go_watch).await.message().contains(cause));
@@ -102,6 +116,7 @@ async fn blocked_core_ends_only_the_calls_of_clients_that_retry_and_fails_readin
         assert_eq!(rejection.message(), "there is no connection available");
         assert_eq!(began.elapsed() >= configs[2].request_time_max(), is_held);
     }
+    assert_keep_alive_stream_can_move(go_channel(&configs[2])).await;
     timeout(Duration::from_secs(1), other_watch.message()).await.unwrap_err();
     drop(release);
     stop_all(others.into_iter().chain([server])).await;

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use kvraft_base::Instant;
 
+use super::KEEP_ALIVE_HOLD_MAX;
+
 /// The client's pause before it reopens the stream.
 const REOPEN_TIME: Duration = Duration::from_millis(500);
 
@@ -33,6 +35,15 @@ impl KeepAliveSearch {
         self.is_last_held.then_some(REOPEN_TIME)
     }
 
+    /// Returns the time to redirect a new keep-alive stream. Any other call would be held until
+    /// `at`. A stream that requires a leader is that of `KeepAlive`, so it counts as rejected.
+    pub fn on_redirect(&mut self, now: Instant, at: Instant, needs_leader: bool) -> Instant {
+        match needs_leader {
+            true => now + self.on_rejection(now).unwrap_or_default(),
+            false => at.min(now + KEEP_ALIVE_HOLD_MAX),
+        }
+    }
+
     /// The earliest time to redirect a request that arrives now.
     #[must_use]
     pub fn redirect_at_min(&self, now: Instant) -> Instant {
@@ -54,5 +65,13 @@ mod tests {
         assert!(search.redirect_at_min(at(3000)) > at(3000) + REOPEN_TIME);
         assert_eq!(search.redirect_at_min(at(4000)), at(4000));
         assert_eq!(search.on_rejection(at(4000)), None);
+    }
+
+    #[test]
+    fn single_renewal_is_held_briefly_and_starts_no_search() {
+        let now = Instant::ZERO;
+        let mut search = KeepAliveSearch::default();
+        assert_eq!(search.on_redirect(now, Instant::NEVER, false), now + KEEP_ALIVE_HOLD_MAX);
+        assert_eq!(search.redirect_at_min(now), now);
     }
 }

@@ -51,7 +51,7 @@ impl Service {
         CallId::of_request(host, path, message, deadline)
     }
 
-    pub(crate) async fn decide_redirect(&self, attempt: Attempt) -> Decision {
+    pub(crate) async fn decide_redirect(&self, path: &str, attempt: Attempt) -> Decision {
         let now = self.0.driver.now();
         let redirects = &self.0.edge.redirects;
         // No member would accept the request, so its client must learn the cause.
@@ -64,7 +64,12 @@ impl Service {
         match decision {
             Decision::Redirect(redirect) => {
                 let account = self.account();
-                let at = redirect.at.max(account.keep_alive_search.lock().redirect_at_min(now));
+                let search = &account.keep_alive_search;
+                let at = if attempt.client == Client::Go && path == KEEP_ALIVE_PATH {
+                    search.lock().on_redirect(now, redirect.at, attempt.needs_leader)
+                } else {
+                    redirect.at.max(search.lock().redirect_at_min(now))
+                };
                 let redirect = Redirect { at, ..redirect };
                 Decision::Redirect(self.request_reconnect_if_returning(&account, redirect).await)
             }
