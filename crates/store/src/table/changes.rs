@@ -149,3 +149,67 @@ pub(super) fn table_of(op: &TableOp) -> TableId {
         TableOp::Put { table, .. } | TableOp::Delete { table, .. } => *table,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use redb::{Database, ReadableTable as _, backends::InMemoryBackend};
+
+    use super::*;
+
+    const TABLE: RowTable = RowTable::Blocks;
+    const ROW_COUNT: u32 = 400;
+
+    fn key(number: u32) -> Bytes {
+        Bytes::copy_from_slice(&number.to_be_bytes())
+    }
+
+    /// The value differs with the size, so that a replaced row is recognized.
+    fn put(number: u32, size_bytes: usize) -> RowChange {
+        RowChange::put(TABLE, key(number), key(number).repeat(size_bytes / 4).into())
+    }
+
+    #[test]
+    fn bulk_append_gives_the_rows_and_space_of_single_changes() {
+        let database = Database::builder().create_with_backend(InMemoryBackend::new()).unwrap();
+        let mut model = BTreeMap::new();
+        let mut space = RowSpace::default();
+        let mut first = 0;
+        for position in [ROW_COUNT, 300, 1, 0] {
+            for kind in 0..4 {
+                let mut changes: Vec<_> =
+                    (first..first + ROW_COUNT).map(|it| put(it, 256)).collect();
+                let previous = (first + position).saturating_sub(1);
+                let interruption = match kind {
+                    0 => put(previous, 8),
+                    1 => put(0, 12),
+                    2 => put(first + position, 8 << 10),
+                    _ => RowChange::delete(TABLE, key(previous)),
+                };
+                changes.insert(position as usize, interruption);
+                first += ROW_COUNT + 1;
+
+                let transaction = database.begin_write().unwrap();
+                apply(&transaction, &changes, &mut space).unwrap();
+                for RowChange { key, value, .. } in changes {
+                    match value {
+                        Some(value) => model.insert(key.to_vec(), value.to_vec()),
+                        None => model.remove(&key[..]),
+                    };
+                }
+                assert!(rows_of(&transaction) == model, "change {kind} at {position}");
+                let mut expected = RowSpace::default();
+                model.iter().for_each(|(key, value)| expected.add(key, value.len()));
+                assert_eq!(space, expected, "change {kind} at {position}");
+                transaction.commit().unwrap();
+            }
+        }
+    }
+
+    fn rows_of(transaction: &WriteTransaction) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        let table = transaction.open_table(TABLE.definition()).unwrap();
+        let rows = table.iter().unwrap().map(Result::unwrap);
+        rows.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())).collect()
+    }
+}
