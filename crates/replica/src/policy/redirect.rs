@@ -7,6 +7,8 @@
 //!
 //! Invariants:
 //! - only a call without any effect is held or redirected;
+//! - a keep-alive stream is held for at most `KEEP_ALIVE_HOLD_MAX`, and a [`KeepAliveSearch`] can
+//!   lengthen its client's other holds. Otherwise, the next two bounds apply;
 //! - once it is older than the request timeout, a returning call is held for at least
 //!   `min(its age, 5/4 * request timeout)`, unless its client must reconnect. Its attempts
 //!   therefore last about as long as with etcd, where each takes one request timeout;

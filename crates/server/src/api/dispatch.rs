@@ -58,7 +58,7 @@ use crate::{
         message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
-            CallKind, RangeParts, Service, ServiceState, client_of, needs_leader,
+            CallKind, RangeParts, RefusedStream, Service, ServiceState, client_of, needs_leader,
             required_permission, timeout_of, wants_identity,
         },
     },
@@ -257,6 +257,10 @@ impl Dispatcher {
                 self.count_request(request, size_bytes - GRPC_PREFIX_SIZE);
             }
             (payload, Some(message))
+        } else if self.service.refuses_stream(head.uri.path(), &head.headers) {
+            let mut response = message::grpc_response(HeaderMap::new(), Body::empty());
+            response.extensions_mut().insert(RefusedStream);
+            return Ok(Reply::Http(response));
         } else {
             // The stream takes the permit: waiting while holding a second one could deadlock.
             let permit = std::mem::replace(&mut permit, self.new_permit());

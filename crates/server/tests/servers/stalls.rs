@@ -35,13 +35,18 @@ async fn end_of<T>(mut responses: Streaming<T>) -> Status {
 }
 
 /// A returning keep-alive stream must be held only briefly, and its client's requests for longer.
-/// Otherwise, the stream of a client with two endpoints would not move before its leases expire.
+/// With a token, every other stream must be refused. Otherwise, the stream of a client with two
+/// endpoints would not move before its leases expire.
 async fn assert_keep_alive_stream_can_move(connection: Channel) {
     let mut leases = LeaseClient::new(connection.clone());
     for _ in 0..20 {
         let began = Instant::now();
         assert_eq!(keep_alive(&mut leases, 1, &[]).await.unwrap_err().code(), Code::Unavailable);
         assert!(began.elapsed() < Duration::from_millis(600), "{:?}", began.elapsed());
+    }
+    for is_refused in [true, false, true] {
+        let error = keep_alive(&mut leases, 1, &[("token", "any")]).await.unwrap_err();
+        assert_eq!(error.message() != "there is no connection available", is_refused, "{error}");
     }
     let began = Instant::now();
     KvClient::new(connection).put(go_request(put_request("k", ""))).await.unwrap_err();

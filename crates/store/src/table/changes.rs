@@ -188,7 +188,7 @@ mod tests {
                     _ => RowChange::delete(TABLE, key(previous)),
                 };
                 changes.insert(position as usize, interruption);
-                first += ROW_COUNT + 1;
+                first += ROW_COUNT;
 
                 let transaction = database.begin_write().unwrap();
                 apply(&transaction, &changes, &mut space).unwrap();

@@ -35,10 +35,10 @@ impl KeepAliveSearch {
         self.is_last_held.then_some(REOPEN_TIME)
     }
 
-    /// Returns the time to redirect a new keep-alive stream. Any other call would be held until
-    /// `at`. A stream that requires a leader is that of `KeepAlive`, so it counts as rejected.
-    pub fn on_redirect(&mut self, now: Instant, at: Instant, needs_leader: bool) -> Instant {
-        match needs_leader {
+    /// Returns the time to redirect a new keep-alive stream. A lasting stream starts or continues a
+    /// search. Any other is held until `at`, for at most `KEEP_ALIVE_HOLD_MAX`.
+    pub fn on_redirect(&mut self, now: Instant, at: Instant, is_lasting: bool) -> Instant {
+        match is_lasting {
             true => now + self.on_rejection(now).unwrap_or_default(),
             false => at.min(now + KEEP_ALIVE_HOLD_MAX),
         }

@@ -44,7 +44,7 @@ impl Dispatcher {
                 let call = self.service.call_id((uri.path(), headers), message, age);
                 let needs_leader = needs_leader(headers);
                 let attempt = Attempt { call, client, needs_leader, age, reason };
-                self.service.decide_redirect(uri.path(), attempt).await
+                self.service.decide_redirect((uri.path(), headers), attempt).await
             }
         };
         call.decided = Some((reason, decision));

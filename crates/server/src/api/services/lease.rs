@@ -59,12 +59,7 @@ impl Lease for Service {
             let service = service.clone();
             async move { service.keep_alive(request.map_err(unreadable)?.id).await }
         });
-        let refusal = end_conditions.refusal();
-        let mut response = tonic::Response::new(end_conditions.apply_to_keep_alives(responses));
-        if let Some(refusal) = refusal {
-            response.extensions_mut().insert(refusal);
-        }
-        Ok(response)
+        Ok(tonic::Response::new(end_conditions.apply_to_keep_alives(responses)))
     }
 
     async fn lease_time_to_live(

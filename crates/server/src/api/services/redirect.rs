@@ -51,7 +51,11 @@ impl Service {
         CallId::of_request(host, path, message, deadline)
     }
 
-    pub(crate) async fn decide_redirect(&self, path: &str, attempt: Attempt) -> Decision {
+    pub(crate) async fn decide_redirect(
+        &self,
+        (path, headers): (&str, &HeaderMap),
+        attempt: Attempt,
+    ) -> Decision {
         let now = self.0.driver.now();
         let redirects = &self.0.edge.redirects;
         // No member would accept the request, so its client must learn the cause.
@@ -66,7 +70,9 @@ impl Service {
                 let account = self.account();
                 let search = &account.keep_alive_search;
                 let at = if attempt.client == Client::Go && path == KEEP_ALIVE_PATH {
-                    search.lock().on_redirect(now, redirect.at, attempt.needs_leader)
+                    // The stream of `KeepAlive` has this metadata, and `KeepAliveOnce` rarely has.
+                    let is_lasting = attempt.needs_leader && timeout_of(headers).is_none();
+                    search.lock().on_redirect(now, redirect.at, is_lasting)
                 } else {
                     redirect.at.max(search.lock().redirect_at_min(now))
                 };
@@ -130,6 +136,22 @@ impl Service {
             }
     }
 
+    /// Whether a new stream gets a [`RefusedStream`], as every other one with a token does. The Go
+    /// client logs in before each stream, so with two endpoints, its streams would otherwise always
+    /// reach the same one.
+    pub(crate) fn refuses_stream(&self, path: &str, headers: &HeaderMap) -> bool {
+        let kind = match path {
+            WATCH_PATH => Stream::Watch,
+            KEEP_ALIVE_PATH => Stream::KeepAlive,
+            _ => return false,
+        };
+        let cause = self.status_cache().unavailability();
+        cause.is_some_and(|cause| kind.is_redirected(cause, needs_leader(headers)))
+            && client_of(headers) == Client::Go
+            && token(headers).is_some()
+            && !self.account().has_refused_stream.fetch_not(Ordering::Relaxed)
+    }
+
     /// Records that a call gets "no leader" at once. Returns the time to hold that error.
     pub(crate) fn hold_rejection(
         &self,
@@ -177,7 +199,6 @@ pub(super) struct StreamRedirect {
     call: CallId,
     opened_at: Instant,
     needs_leader: bool,
-    has_token: bool,
 }
 
 impl StreamRedirect {
@@ -194,17 +215,7 @@ impl StreamRedirect {
             call: service.call_id((path, headers), None, Duration::ZERO),
             opened_at: service.0.driver.now(),
             needs_leader: needs_leader(headers),
-            has_token: token(headers).is_some(),
         })
-    }
-
-    /// Refuses every other new stream with a token. The client logs in before each stream, so with
-    /// two endpoints, its streams would otherwise always reach the same one.
-    pub(super) fn refusal(&self) -> Option<RefusedStream> {
-        let is_refused = self.has_token
-            && self.cause().is_some()
-            && !self.account.has_refused_stream.fetch_not(Ordering::Relaxed);
-        is_refused.then_some(RefusedStream)
     }
 
     /// Returns the error that redirects a new watch stream before it has a watcher.

@@ -15,7 +15,7 @@ use super::{
     Service,
     errors::{self, Certainty},
     metadata::{client_of, is_redirectable_keep_alive, needs_leader, timeout_of},
-    redirect::{RefusedStream, StreamRedirect, stream_error},
+    redirect::{StreamRedirect, stream_error},
 };
 use crate::api::call_context::CallContext;
 
@@ -103,11 +103,6 @@ impl Service {
 }
 
 impl EndConditions {
-    /// See [`StreamRedirect::refusal`].
-    pub(super) fn refusal(&self) -> Option<RefusedStream> {
-        self.redirect.as_ref()?.refusal()
-    }
-
     /// Ends `responses` with an error when a condition is met.
     pub(super) fn apply<T: Send + 'static>(
         self,

@@ -88,15 +88,10 @@ async fn watch(
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
     let redirect = WatchRedirect::new(&service, &head.headers).map(Box::new);
-    if let Some(stream) = redirect.as_deref().map(WatchRedirect::stream) {
-        if let Some(refusal) = stream.refusal() {
-            let mut response = grpc_response(HeaderMap::new(), Body::empty());
-            response.extensions_mut().insert(refusal);
-            return Ok(response);
-        }
-        if let Some(error) = stream.redirect_new_watch().await {
-            return Err(error);
-        }
+    if let Some(stream) = redirect.as_deref().map(WatchRedirect::stream)
+        && let Some(error) = stream.redirect_new_watch().await
+    {
+        return Err(error);
     }
     let kind = client_of(&head.headers);
     let end_conditions = service.watch_conditions(&MetadataMap::from_headers(head.headers));
