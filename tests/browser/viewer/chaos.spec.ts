@@ -71,8 +71,10 @@ test("a chaos page shows faults and output, and omits what is unknown", async ({
   const plan = "set servers 3\nat 0.01s block s1 s2\nat 0.02s kill 3\nat 0.03s restart 3";
   writeFileSync(scratch("faults.plan"), plan);
   const put = "kvraft put k v --command-timeout 5m";
+  // A fault can interrupt a put, whose outcome is then unknown.
+  const retriedPut = `until ${put}; do sleep 0.1; done`;
   // The second put needs a leader, and the pause lets all faults happen.
-  const script = `${put}; sleep 1; ${put}; echo '<b>why</b>' >&2; exit 3`;
+  const script = `${retriedPut}; sleep 1; ${retriedPut}; echo '<b>why</b>' >&2; exit 3`;
   const [failed] = await Promise.all([
     chaos("faults.html", ["--plan", scratch("faults.plan")], "sh", "-c", script),
     chaos("none.html", ["-n", "1", "--faults", "none"], "sh", "-c", put),
