@@ -56,8 +56,10 @@ pub struct Options {
 pub struct RestoreReport {
     /// The new cluster id, and counts of the restored data.
     pub restored: Restored,
-    /// The `HashKV` of the restored data.
-    pub hash: u32,
+    /// The `HashKV` of the restored data, to compare with the source cluster's. `None` if the
+    /// restore has compacted the history, because only hashes with the same compaction revision are
+    /// comparable.
+    pub hash: Option<u32>,
     /// Lines for the operator: the revision and time at which the data ends, and all that was left
     /// out. A warning begins with `Warning: `.
     pub notes: String,
@@ -145,8 +147,13 @@ fn restore(
             // The amount of verification work is unknown, so it is shown as a full bar.
             progress = reporter.step("verifying the copy", size);
             ensure!(progress(size), "the restore was cancelled");
-            let hash =
-                kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
+            let progress = &mut |_| progress(0);
+            let hash = if restored.compacted == file.compacted {
+                Some(kvraft_backup::verify_with_progress(disk, &restored, progress)?.hash)
+            } else {
+                kvraft_backup::verify_without_hash(disk, &restored, progress)?;
+                None
+            };
             target.keep();
             notes.push_str(&summary::differences(file, &restored, overrides));
             Ok(RestoreReport { restored, hash, notes })

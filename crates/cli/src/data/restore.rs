@@ -243,10 +243,11 @@ fn settings(args: &RestoreArgs, raises_revision: bool) -> (Options, Overrides) {
     (options, overrides)
 }
 
-fn print_summary(args: &RestoreArgs, data_dir: &Path, restored: &Restored, hash: u32) {
+fn print_summary(args: &RestoreArgs, data_dir: &Path, restored: &Restored, hash: Option<u32>) {
     let directory = data_dir.display();
+    let hash = hash.map(|hash| format!(", hash {hash} (HashKV)")).unwrap_or_default();
     println!(
-        "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
+        "{directory}: revision {}, records: {}, leases: {}{hash}",
         restored.revision, restored.record_count, restored.lease_count,
     );
     if restored.compacted.0 > 0 {

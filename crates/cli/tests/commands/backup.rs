@@ -183,6 +183,7 @@ fn restore_accepts_the_flags_and_defaults_of_etcdutl() {
     let output = Command::new(KVRAFT).current_dir(&folder).args(line.split(' ')).output().unwrap();
     assert_succeeds(&output, &["m1.etcd: revision 117", "History begins at revision 117"]);
     assert!(!success(&output).contains("not verified"));
+    assert!(!success(&output).contains("HashKV"), "no hash is comparable with etcd's");
 }
 
 const GZIPPED: &str =

@@ -78,10 +78,14 @@ fn memory_is_bounded_with_many_keys_long_keys_and_large_values() {
             let hash = save(&disk, count, key_size_bytes, value_size_bytes);
             ArchiveWriter::resume(&disk).unwrap().unwrap();
             crate::verify::run(&backup, &()).unwrap();
-            assert_eq!(
-                run(&backup, &data, &cluster, &OPTIONS, Overrides::default(), &()).unwrap().hash,
-                hash
-            );
+            for (revisions, expected) in
+                [(OPTIONS.revisions, None), (RestoreOptions::default(), Some(hash))]
+            {
+                let options = Options { revisions, ..OPTIONS };
+                let report = run(&backup, &data, &cluster, &options, Overrides::default(), &());
+                assert_eq!(report.unwrap().hash, expected);
+                std::fs::remove_dir_all(&data).unwrap();
+            }
         });
         assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{count} keys: {used:?}");
     }
