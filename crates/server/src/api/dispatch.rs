@@ -257,7 +257,7 @@ impl Dispatcher {
                 self.count_request(request, size_bytes - GRPC_PREFIX_SIZE);
             }
             (payload, Some(message))
-        } else if self.service.refuses_stream(head.uri.path(), &head.headers) {
+        } else if self.service.decide_stream_refusal(head.uri.path(), &head.headers) {
             let mut response = message::grpc_response(HeaderMap::new(), Body::empty());
             response.extensions_mut().insert(RefusedStream);
             return Ok(Reply::Http(response));

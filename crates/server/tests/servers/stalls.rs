@@ -35,7 +35,7 @@ async fn end_of<T>(mut responses: Streaming<T>) -> Status {
 }
 
 /// A returning keep-alive stream must be held only briefly, and its client's requests for longer.
-/// With a token, every other stream must be refused. Otherwise, the stream of a client with two
+/// With a token, every second stream must be refused. Otherwise, the stream of a client with two
 /// endpoints would not move before its leases expire.
 async fn assert_keep_alive_stream_can_move(connection: Channel) {
     let mut leases = LeaseClient::new(connection.clone());

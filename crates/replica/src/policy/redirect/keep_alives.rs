@@ -35,8 +35,9 @@ impl KeepAliveSearch {
         self.is_last_held.then_some(REOPEN_TIME)
     }
 
-    /// Returns the time to redirect a new keep-alive stream. A lasting stream starts or continues a
-    /// search. Any other is held until `at`, for at most `KEEP_ALIVE_HOLD_MAX`.
+    /// Returns the time to redirect a new keep-alive stream. A lasting stream, that of `KeepAlive`,
+    /// starts or continues a search. A stream of `KeepAliveOnce` is held until `at`, for at most
+    /// `KEEP_ALIVE_HOLD_MAX`.
     pub fn on_redirect(&mut self, now: Instant, at: Instant, is_lasting: bool) -> Instant {
         match is_lasting {
             true => now + self.on_rejection(now).unwrap_or_default(),

@@ -70,7 +70,8 @@ impl Service {
                 let account = self.account();
                 let search = &account.keep_alive_search;
                 let at = if attempt.client == Client::Go && path == KEEP_ALIVE_PATH {
-                    // The stream of `KeepAlive` has this metadata, and `KeepAliveOnce` rarely has.
+                    // `KeepAlive` requires a leader and sets no deadline. `KeepAliveOnce` rarely
+                    // does both.
                     let is_lasting = attempt.needs_leader && timeout_of(headers).is_none();
                     search.lock().on_redirect(now, redirect.at, is_lasting)
                 } else {
@@ -136,10 +137,11 @@ impl Service {
             }
     }
 
-    /// Whether a new stream gets a [`RefusedStream`], as every other one with a token does. The Go
-    /// client logs in before each stream, so with two endpoints, its streams would otherwise always
-    /// reach the same one.
-    pub(crate) fn refuses_stream(&self, path: &str, headers: &HeaderMap) -> bool {
+    /// Decides whether a new stream gets a [`RefusedStream`]. Call this once for each stream: the
+    /// result alternates among a connection's redirected streams that have a token. The Go client
+    /// logs in before each stream, so with two endpoints, its streams would otherwise always reach
+    /// the same one.
+    pub(crate) fn decide_stream_refusal(&self, path: &str, headers: &HeaderMap) -> bool {
         let kind = match path {
             WATCH_PATH => Stream::Watch,
             KEEP_ALIVE_PATH => Stream::KeepAlive,
