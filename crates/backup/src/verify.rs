@@ -24,7 +24,7 @@ const INDEX_CACHE_SIZE_BYTES: usize = 16 << 20;
 /// The work of one step of the indexer, which bounds one write.
 const SLICE_SIZE_BYTES: usize = 2 << 20;
 
-/// Opens the directory as a server would, reads all of it back, and returns its `HashKV`. etcd
+/// Opens the directory as a server would, reads all records back, and returns its `HashKV`. etcd
 /// computes the same hash for the same records. A large store first gets its key index, so that
 /// neither this check nor the first start holds all keys in memory.
 ///
