@@ -174,7 +174,9 @@ impl Schedule {
     /// `None` once the schedule has ended.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let Some(rate) = self.rate else {
-            return (!self.is_over()).then(Instant::now);
+            // On a busy machine, a short duration can pass before any client runs.
+            let is_first = self.taken_count.fetch_add(1, Ordering::Relaxed) == 0;
+            return (is_first || !self.is_over()).then(Instant::now);
         };
         if let Ok(permit) = self.due.try_acquire() {
             permit.forget();

@@ -39,6 +39,13 @@ async fn latency_is_measured_from_the_due_time() {
     assert_eq!(schedule.next().await, None);
 }
 
+#[tokio::test]
+async fn schedule_without_a_rate_issues_one_request_even_if_its_time_is_over() {
+    let schedule = Schedule::start(Instant::now(), Duration::ZERO, None);
+    assert!(schedule.next().await.is_some());
+    assert_eq!(schedule.next().await, None);
+}
+
 #[test]
 fn report_sums_connections_and_excludes_errors_from_percentiles() {
     let mut phase = Phase::new(Schedule::start(Instant::now(), HOUR, None), 2);
