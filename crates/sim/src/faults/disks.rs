@@ -34,7 +34,10 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
     match *fault {
         Fault::Slow { .. } if world.config.free_disks => {}
         Fault::Slow { factor, .. } => world.counts.add(Counter::SlowDisks, u64::from(factor > 1)),
-        Fault::Stall { .. } => world.counts.add(Counter::Stalls, 1),
+        Fault::Stall { lasts, .. } => {
+            world.counts.add(Counter::Stalls, 1);
+            world.server(id).pending_stall = Some(lasts);
+        }
         Fault::Full { .. } => {
             world.counts.add(Counter::FullDisks, 1);
             world.server(id).filled_to_bytes = world.servers[&id].usable_bytes();

@@ -96,6 +96,13 @@ fn client_may_wait_out_its_timeout_for_a_lost_request() {
     assert_answered(&format!("set servers 1\nat 0.9s block c2 s1\n{client}"), 0);
 }
 
+/// The rewrites make the idle leader use its disk.
+#[test]
+fn follower_may_lag_during_a_long_stall() {
+    let text = "seed 406\nset first-phase 0.8s\nset rewrite-bytes 5\nat 0.7s stall leader 60s";
+    run_scenario(text.parse().expect("the plan is valid"), &|| true).assert_clean();
+}
+
 /// Each seed selects one of the storage trials.
 #[test]
 fn storage_trials_allow_a_large_reserve() {

@@ -75,6 +75,7 @@ fn is_healthy(world: &World, id: MemberId, out: &mut Findings) -> bool {
     !server.paused
         && !server.disk_hangs
         && server.hung_lane.is_none()
+        && lanes.stalled_until <= world.now
         && (world.has_slow_fault(id) || lanes.slowed_until <= world.now)
         && world.repairs.is_repaired(id)
         && !out.counts.add_if(exemptions::LOW_DISK, may_be_low(world, id))

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Deref,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -49,6 +50,8 @@ pub(crate) struct Lanes {
     pub(crate) busy: [bool; LANE_COUNT],
     /// The end of the last step that began on a slowed disk. A repair does not shorten that step.
     pub(crate) slowed_until: Instant,
+    /// The end of the last step that waited for an injected stall.
+    pub(crate) stalled_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
     pub(in crate::world) wake_at: [Option<Instant>; LANE_COUNT],
     /// The time until which the state machine continues sliced work only when it has input.
@@ -131,6 +134,8 @@ pub(crate) struct Server {
     pub(crate) has_discarded_table: bool,
     /// The space, including the reserve file, that was left when other files filled the disk.
     pub(crate) filled_to_bytes: Option<u64>,
+    /// The length of an injected stall that no step has waited for yet.
+    pub(crate) pending_stall: Option<Duration>,
     /// Changes each committed entry on its way to the state machine.
     pub(crate) tamper: Option<fn(&mut Entry)>,
 }
@@ -191,6 +196,7 @@ impl Server {
             intact_copies: BTreeMap::new(),
             has_discarded_table: false,
             filled_to_bytes: None,
+            pending_stall: None,
             tamper: None,
         }
     }
@@ -271,6 +277,7 @@ impl Server {
             stale_term: None,
             busy: [false; LANE_COUNT],
             slowed_until: Instant::ZERO,
+            stalled_until: Instant::ZERO,
             wake_at: [None; LANE_COUNT],
             slices_paused_until: Instant::ZERO,
             upkeep_paused_until: Instant::ZERO,
