@@ -14,7 +14,7 @@
 mod client_text;
 mod clients;
 pub(crate) mod directive;
-mod draw;
+pub(crate) mod draw;
 mod effects;
 mod fault_text;
 mod kinds;

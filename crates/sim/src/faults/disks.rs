@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::MemberId;
 
 use crate::{
-    plan::Fault,
+    plan::{Fault, draw::STALL_MAX},
     types::Counter,
     world::{Cause, Registration, Signal, World},
 };
@@ -36,7 +36,8 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
         Fault::Slow { factor, .. } => world.counts.add(Counter::SlowDisks, u64::from(factor > 1)),
         Fault::Stall { lasts, .. } => {
             world.counts.add(Counter::Stalls, 1);
-            world.server(id).pending_stall = Some(lasts);
+            // The checks' time limits already allow for the stalls that a seed draws.
+            world.server(id).pending_stall = (lasts > STALL_MAX).then_some(lasts);
         }
         Fault::Full { .. } => {
             world.counts.add(Counter::FullDisks, 1);

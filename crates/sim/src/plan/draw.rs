@@ -472,4 +472,4 @@ const OUTAGE_TIME: Duration = Duration::from_secs(3);
 
 const LAG_MAX: Duration = Duration::from_millis(500);
 
-const STALL_MAX: Duration = Duration::from_secs(3);
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(3);

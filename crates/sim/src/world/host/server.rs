@@ -50,7 +50,7 @@ pub(crate) struct Lanes {
     pub(crate) busy: [bool; LANE_COUNT],
     /// The end of the last step that began on a slowed disk. A repair does not shorten that step.
     pub(crate) slowed_until: Instant,
-    /// The end of the last step that waited for an injected stall.
+    /// The end of the last step that waited for a stall longer than `STALL_MAX`.
     pub(crate) stalled_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
     pub(in crate::world) wake_at: [Option<Instant>; LANE_COUNT],
@@ -134,7 +134,7 @@ pub(crate) struct Server {
     pub(crate) has_discarded_table: bool,
     /// The space, including the reserve file, that was left when other files filled the disk.
     pub(crate) filled_to_bytes: Option<u64>,
-    /// The length of an injected stall that no step has waited for yet.
+    /// The length of an injected stall above `STALL_MAX` that no step has waited for yet.
     pub(crate) pending_stall: Option<Duration>,
     /// Changes each committed entry on its way to the state machine.
     pub(crate) tamper: Option<fn(&mut Entry)>,
