@@ -257,14 +257,17 @@ impl Dispatcher {
                 self.count_request(request, size_bytes - GRPC_PREFIX_SIZE);
             }
             (payload, Some(message))
-        } else if self.service.decide_stream_refusal(head.uri.path(), &head.headers) {
-            let mut response = message::grpc_response(HeaderMap::new(), Body::empty());
-            response.extensions_mut().insert(RefusedStream);
-            return Ok(Reply::Http(response));
         } else {
+            let call = (head.uri.path(), &head.headers);
+            let Some(body) = Box::pin(self.service.prepare_stream(call, Body::new(body))).await
+            else {
+                let mut response = message::grpc_response(HeaderMap::new(), Body::empty());
+                response.extensions_mut().insert(RefusedStream);
+                return Ok(Reply::Http(response));
+            };
             // The stream takes the permit: waiting while holding a second one could deadlock.
             let permit = std::mem::replace(&mut permit, self.new_permit());
-            let body = message::charge_stream(Body::new(body), memory.clone(), permit);
+            let body = message::charge_stream(body, memory.clone(), permit);
             (Payload::Stream(Some(body)), None)
         };
         let mut held = HeldCall { head: &head, message: message.as_ref(), decided: None };

@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseTimeToLiveRequest, MemberRemoveRequest, RangeRequest, WatchResponse,
@@ -254,8 +254,8 @@ async fn count_redirects_of_new_watch(watches: &mut WatchClient<Channel>) -> u32
     panic!("the watcher is never created");
 }
 
-#[apply(simulated_test)]
-async fn new_watch_on_a_partitioned_member_is_redirected_until_it_keeps_returning() {
+/// Starts three servers, and waits until the first is cut off by a partition.
+async fn start_partitioned() -> (Vec<Server>, Vec<ServerConfig>, TempDir, Cut) {
     let directory = tempfile::tempdir().unwrap();
     let partition = Cut::new(false);
     let mut configs = cluster_configs(directory.path(), 3);
@@ -264,10 +264,44 @@ async fn new_watch_on_a_partitioned_member_is_redirected_until_it_keeps_returnin
     KvClient::new(channel(&configs[0])).put(put_request("k", "")).await.unwrap();
     partition.send_replace(true);
     sleep(Duration::from_secs(4)).await;
+    (servers, configs, directory, partition)
+}
+
+#[apply(simulated_test)]
+async fn new_watch_on_a_partitioned_member_is_redirected_until_it_keeps_returning() {
+    let (servers, configs, _directory, _partition) = start_partitioned().await;
     let mut watches = WatchClient::new(go_channel(&configs[0]));
     for _ in 0..3 {
         assert!(count_redirects_of_new_watch(&mut watches).await >= 12);
     }
+    stop_all(servers).await;
+}
+
+const REQUEST_DELAY: Duration = Duration::from_millis(300);
+
+/// Returns a stream with a token, whose first message follows after [`REQUEST_DELAY`].
+fn delayed_request<T>(message: T) -> Request<impl Stream<Item = T>> {
+    let first = stream::once(sleep(REQUEST_DELAY).map(|()| message));
+    let mut request = go_request(first.chain(stream::pending()));
+    request.metadata_mut().insert("token", "any".parse().unwrap());
+    request
+}
+
+/// An earlier end can reach the Go client as `io.EOF`, which it does not retry.
+#[apply(simulated_test)]
+async fn new_stream_is_refused_or_redirected_only_after_its_first_request() {
+    let (servers, configs, _directory, _partition) = start_partitioned().await;
+    let mut watches = WatchClient::new(go_channel(&configs[0]));
+    for ending in ["refusal", "redirect"] {
+        let began = Instant::now();
+        watches.watch(delayed_request(watch_request("k", 0))).await.unwrap_err();
+        assert!(began.elapsed() >= REQUEST_DELAY, "{ending} after {:?}", began.elapsed());
+    }
+
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    let began = Instant::now();
+    leases.lease_keep_alive(delayed_request(LeaseKeepAliveRequest { id: 1 })).await.unwrap_err();
+    assert!(began.elapsed() >= REQUEST_DELAY, "refusal after {:?}", began.elapsed());
     stop_all(servers).await;
 }
 

@@ -47,16 +47,19 @@ pub(super) fn api_version(headers: &HeaderMap) -> (u32, u32) {
     parse().unwrap_or_default()
 }
 
+/// Whether the Go client's keep-alive stream belongs to `KeepAlive`, which requires a leader and
+/// sets no deadline. `KeepAliveOnce` rarely does both.
+pub(super) fn is_lasting_keep_alive(headers: &HeaderMap) -> bool {
+    needs_leader(headers) && timeout_of(headers).is_none()
+}
+
 /// Whether a keep-alive stream may be redirected before its server reports "no leader". The Go
-/// client's `KeepAlive` sets `hasleader` but no timeout, and opens a new stream after any error.
+/// client's `KeepAlive` opens a new stream after any error.
 ///
 /// A client with a token logs in for each stream. Many such logins at once could outlast a short
 /// lease, and a refused one hides the loss of the leader from the client's sessions.
 pub(super) fn is_redirectable_keep_alive(headers: &HeaderMap) -> bool {
-    client_of(headers) == Client::Go
-        && needs_leader(headers)
-        && timeout_of(headers).is_none()
-        && token(headers).is_none()
+    client_of(headers) == Client::Go && is_lasting_keep_alive(headers) && token(headers).is_none()
 }
 
 /// Whether the client asks this server to identify its cluster.
