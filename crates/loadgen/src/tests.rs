@@ -46,6 +46,14 @@ async fn schedule_without_a_rate_issues_one_request_even_if_its_time_is_over() {
     assert_eq!(schedule.next().await, None);
 }
 
+/// Otherwise, the end of a short Kubernetes load would start a compaction.
+#[tokio::test]
+async fn stopped_schedule_issues_no_first_request() {
+    let schedule = Schedule::start(Instant::now(), HOUR, None);
+    schedule.stop();
+    assert_eq!(schedule.next().await, None);
+}
+
 #[test]
 fn report_sums_connections_and_excludes_errors_from_percentiles() {
     let mut phase = Phase::new(Schedule::start(Instant::now(), HOUR, None), 2);
