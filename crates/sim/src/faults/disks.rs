@@ -37,7 +37,7 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
         Fault::Stall { lasts, .. } => {
             world.counts.add(Counter::Stalls, 1);
             // The checks' time limits already allow for the stalls that a seed draws.
-            world.server(id).pending_stall = (lasts > STALL_MAX).then_some(lasts);
+            world.server(id).pending_long_stall = (lasts > STALL_MAX).then_some(lasts);
         }
         Fault::Full { .. } => {
             world.counts.add(Counter::FullDisks, 1);

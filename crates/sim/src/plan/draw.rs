@@ -472,4 +472,5 @@ const OUTAGE_TIME: Duration = Duration::from_secs(3);
 
 const LAG_MAX: Duration = Duration::from_millis(500);
 
+/// The longest stall that a seed draws. A written plan may contain longer ones.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(3);

@@ -68,14 +68,15 @@ impl Observer for Syncing {
     }
 }
 
-/// Whether a server runs and has space. A repair does not shorten a slowed step.
+/// Whether a server runs, has space, and is not in a stall longer than `STALL_MAX`. A repair does
+/// not shorten a slowed step.
 fn is_healthy(world: &World, id: MemberId, out: &mut Findings) -> bool {
     let Some(lanes) = world.servers.lanes(id) else { return false };
     let server = &world.servers[&id];
     !server.paused
         && !server.disk_hangs
         && server.hung_lane.is_none()
-        && lanes.stalled_until <= world.now
+        && lanes.long_stall_until <= world.now
         && (world.has_slow_fault(id) || lanes.slowed_until <= world.now)
         && world.repairs.is_repaired(id)
         && !out.counts.add_if(exemptions::LOW_DISK, may_be_low(world, id))

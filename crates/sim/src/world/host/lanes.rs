@@ -180,7 +180,7 @@ impl World {
         let end = self.now + cost;
         if !cost.is_zero() {
             let is_slowed = self.has_slow_fault(id);
-            let stall = self.server(id).pending_stall.take_if(|lasts| cost >= *lasts);
+            let stall = self.server(id).pending_long_stall.take_if(|lasts| cost >= *lasts);
             let Some(lanes) = self.lanes_of(id, incarnation) else { return };
             lanes.busy[lane as usize] = true;
             lanes.busy_until = lanes.busy_until.max(end);
@@ -188,7 +188,7 @@ impl World {
                 lanes.slowed_until = lanes.slowed_until.max(end);
             }
             if stall.is_some() {
-                lanes.stalled_until = lanes.stalled_until.max(end);
+                lanes.long_stall_until = lanes.long_stall_until.max(end);
             }
             self.heap.push(end, Event::Free { server: id, incarnation, lane });
         }

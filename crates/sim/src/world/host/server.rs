@@ -51,7 +51,7 @@ pub(crate) struct Lanes {
     /// The end of the last step that began on a slowed disk. A repair does not shorten that step.
     pub(crate) slowed_until: Instant,
     /// The end of the last step that waited for a stall longer than `STALL_MAX`.
-    pub(crate) stalled_until: Instant,
+    pub(crate) long_stall_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
     pub(in crate::world) wake_at: [Option<Instant>; LANE_COUNT],
     /// The time until which the state machine continues sliced work only when it has input.
@@ -135,7 +135,7 @@ pub(crate) struct Server {
     /// The space, including the reserve file, that was left when other files filled the disk.
     pub(crate) filled_to_bytes: Option<u64>,
     /// The length of an injected stall above `STALL_MAX` that no step has waited for yet.
-    pub(crate) pending_stall: Option<Duration>,
+    pub(crate) pending_long_stall: Option<Duration>,
     /// Changes each committed entry on its way to the state machine.
     pub(crate) tamper: Option<fn(&mut Entry)>,
 }
@@ -196,7 +196,7 @@ impl Server {
             intact_copies: BTreeMap::new(),
             has_discarded_table: false,
             filled_to_bytes: None,
-            pending_stall: None,
+            pending_long_stall: None,
             tamper: None,
         }
     }
@@ -277,7 +277,7 @@ impl Server {
             stale_term: None,
             busy: [false; LANE_COUNT],
             slowed_until: Instant::ZERO,
-            stalled_until: Instant::ZERO,
+            long_stall_until: Instant::ZERO,
             wake_at: [None; LANE_COUNT],
             slices_paused_until: Instant::ZERO,
             upkeep_paused_until: Instant::ZERO,
