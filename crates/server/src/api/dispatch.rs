@@ -59,7 +59,7 @@ use crate::{
         request_permit::RequestPermit,
         services::{
             CallKind, RangeParts, RefusedStream, Service, ServiceState, client_of, needs_leader,
-            required_permission, timeout_of, wants_identity,
+            required_permission, timeout_of, wait_for_first_request, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -258,16 +258,15 @@ impl Dispatcher {
             }
             (payload, Some(message))
         } else {
-            let call = (head.uri.path(), &head.headers);
-            let Some(body) = Box::pin(self.service.prepare_stream(call, Body::new(body))).await
-            else {
+            // The stream takes the permit: waiting while holding a second one could deadlock.
+            let permit = std::mem::replace(&mut permit, self.new_permit());
+            let body = message::charge_stream(Body::new(body), memory.clone(), permit);
+            let body = Box::pin(wait_for_first_request(&head, body)).await;
+            if self.service.decide_stream_refusal(head.uri.path(), &head.headers) {
                 let mut response = message::grpc_response(HeaderMap::new(), Body::empty());
                 response.extensions_mut().insert(RefusedStream);
                 return Ok(Reply::Http(response));
-            };
-            // The stream takes the permit: waiting while holding a second one could deadlock.
-            let permit = std::mem::replace(&mut permit, self.new_permit());
-            let body = message::charge_stream(body, memory.clone(), permit);
+            }
             (Payload::Stream(Some(body)), None)
         };
         let mut held = HeldCall { head: &head, message: message.as_ref(), decided: None };

@@ -287,7 +287,7 @@ fn delayed_request<T>(message: T) -> Request<impl Stream<Item = T>> {
     request
 }
 
-/// An earlier end can reach the Go client as `io.EOF`, which it does not retry.
+/// If a stream ends before its first request, the Go client can get `io.EOF` and does not retry.
 #[apply(simulated_test)]
 async fn new_stream_is_refused_or_redirected_only_after_its_first_request() {
     let (servers, configs, _directory, _partition) = start_partitioned().await;
@@ -302,6 +302,20 @@ async fn new_stream_is_refused_or_redirected_only_after_its_first_request() {
     let began = Instant::now();
     leases.lease_keep_alive(delayed_request(LeaseKeepAliveRequest { id: 1 })).await.unwrap_err();
     assert!(began.elapsed() >= REQUEST_DELAY, "refusal after {:?}", began.elapsed());
+    stop_all(servers).await;
+}
+
+/// A member that looks available can still end a stream, as it does once it is removed.
+#[apply(simulated_test)]
+async fn available_member_also_waits_for_the_first_request_of_a_go_client() {
+    let (servers, configs, _directory) = start().await;
+    for (connection, waits) in [(go_channel(&configs[0]), true), (channel(&configs[0]), false)] {
+        let began = Instant::now();
+        let request = delayed_request(watch_request("k", 0));
+        let mut responses = WatchClient::new(connection).watch(request).await.unwrap().into_inner();
+        assert_eq!(began.elapsed() >= REQUEST_DELAY, waits);
+        assert!(responses.message().await.unwrap().unwrap().created);
+    }
     stop_all(servers).await;
 }
 

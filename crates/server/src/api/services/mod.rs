@@ -17,6 +17,7 @@ pub(super) mod convert;
 mod delegation;
 mod deletion_size;
 mod election;
+mod first_request;
 mod gate;
 mod kv;
 mod large_response;
@@ -77,6 +78,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
 pub(crate) use self::{
+    first_request::wait_for_first_request,
     gate::CallKind,
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},

@@ -4,13 +4,10 @@
 //! [`Redirector`]: kvraft_replica::policy::redirect::Redirector
 
 use std::{
-    pin::Pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use futures::StreamExt as _;
-use http_body_util::{BodyStream, StreamBody};
 use kvraft_base::{Address, Instant};
 use kvraft_replica::{
     Unavailability,
@@ -19,7 +16,7 @@ use kvraft_replica::{
         redirect::{Attempt, CallId, Client, Decision, HOLD_MIN, Reason, Redirect, Stream},
     },
 };
-use tonic::{Status, body::Body, codegen::http::HeaderMap};
+use tonic::{Status, codegen::http::HeaderMap};
 
 use super::{
     Service, errors,
@@ -33,9 +30,6 @@ use crate::{
         redirects::{AUDIT_REPORT_INTERVAL, refuses_connections},
     },
 };
-
-/// The Go client sends its first request at once, so this only has to outlast a busy machine.
-const FIRST_REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Service {
     /// Identifies a call that has arrived `age` ago. `message` is `None` for a stream of requests.
@@ -140,37 +134,21 @@ impl Service {
             }
     }
 
-    /// Prepares a new stream for its redirect, if this server cannot serve it. Returns its
-    /// requests, or `None` if it gets a [`RefusedStream`].
-    ///
-    /// Refusals alternate among a connection's redirected streams that have a token. The Go client
+    /// Decides whether a new stream gets a [`RefusedStream`]. Call this once for each stream: the
+    /// result alternates among a connection's redirected streams that have a token. The Go client
     /// logs in before each stream, so with two endpoints, its streams would otherwise always reach
     /// the same one.
-    pub(crate) async fn prepare_stream(
-        &self,
-        (path, headers): (&str, &HeaderMap),
-        requests: Body,
-    ) -> Option<Body> {
+    pub(crate) fn decide_stream_refusal(&self, path: &str, headers: &HeaderMap) -> bool {
         let kind = match path {
             WATCH_PATH => Stream::Watch,
             KEEP_ALIVE_PATH => Stream::KeepAlive,
-            _ => return Some(requests),
+            _ => return false,
         };
         let cause = self.status_cache().unavailability();
-        let is_redirected = client_of(headers) == Client::Go
-            && cause.is_some_and(|cause| kind.is_redirected(cause, needs_leader(headers)));
-        if !is_redirected {
-            return Some(requests);
-        }
-        // The stream of `KeepAlive` is silent until a renewal is due, and survives any error.
-        let requests = if kind == Stream::KeepAlive && is_lasting_keep_alive(headers) {
-            requests
-        } else {
-            wait_for_first_request(requests).await
-        };
-        let is_refused = token(headers).is_some()
-            && !self.account().has_refused_stream.fetch_not(Ordering::Relaxed);
-        (!is_refused).then_some(requests)
+        cause.is_some_and(|cause| kind.is_redirected(cause, needs_leader(headers)))
+            && client_of(headers) == Client::Go
+            && token(headers).is_some()
+            && !self.account().has_refused_stream.fetch_not(Ordering::Relaxed)
     }
 
     /// Records that a call gets "no leader" at once. Returns the time to hold that error.
@@ -204,18 +182,6 @@ impl Service {
             }
         }
     }
-}
-
-/// Waits until a stream's first request arrives, without consuming it.
-///
-/// After a [`RefusedStream`] or a `GOAWAY`, gRPC for Go reopens the stream and sends its request
-/// again. If the new stream ends between these two steps, gRPC reports `io.EOF` instead of the
-/// status. etcd's client does not retry after that error, so its watches would end.
-async fn wait_for_first_request(requests: Body) -> Body {
-    let mut frames = BodyStream::new(requests).peekable();
-    // A stream without a request must be redirected too.
-    _ = tokio::time::timeout(FIRST_REQUEST_WAIT_MAX, Pin::new(&mut frames).peek()).await;
-    Body::new(StreamBody::new(frames))
 }
 
 /// As an extension of an HTTP response, replaces it with HTTP/2's `REFUSED_STREAM`. gRPC then opens
