@@ -134,3 +134,18 @@ fn sweep(hunt: &Path, profile: &Profile, mut seeds: Range<u32>) -> Result<Vec<St
     }
     Ok(findings)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Finds an outdated entry without the instrumented build, which only the nightly run has.
+    #[test]
+    fn list_names_only_existing_functions() {
+        let root = crate::run::workspace_root();
+        let functions = functions::of_crates(&root.join("crates"), &CRATES).unwrap();
+        let text = std::fs::read_to_string(root.join(LIST_PATH)).unwrap();
+        let unknown = Listed::parse(&text).unwrap().matching_none(&functions);
+        assert!(unknown.is_empty(), "remove these from {LIST_PATH}: {unknown:?}");
+    }
+}
