@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseTimeToLiveRequest, MemberRemoveRequest, RangeRequest, WatchResponse,
+    LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberRemoveRequest, RangeRequest, WatchResponse,
     cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     watch_client::WatchClient,
 };
@@ -116,6 +116,23 @@ async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
     stop_all(servers.split_off(1)).await;
     renew();
     assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
+    stop_all(servers).await;
+}
+
+/// A login takes the same path. Each call races with the core's thread, so the test makes many.
+#[apply(bounded_test)]
+async fn lease_list_of_a_cut_off_member_is_never_redirected() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    let mut go = KvClient::new(go_channel(&configs[0]));
+    assert_eq!(go.range(go_request(range_request("k"))).await.unwrap_err().message(), REDIRECT);
+    let mut leases = LeaseClient::new(channel(&configs[0]));
+    leases.lease_leases(LeaseLeasesRequest {}).await.unwrap();
+
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    for _ in 0..2000 {
+        leases.lease_leases(go_request(LeaseLeasesRequest {})).await.unwrap();
+    }
     stop_all(servers).await;
 }
 

@@ -176,8 +176,9 @@ impl Service {
     {
         tokio::select! {
             biased;
-            answer = ask(true) => answer,
+            // This comes first, because a cut-off server may reject `ask(true)` in its first poll.
             () = self.leader_overdue() => ask(false).await,
+            answer = ask(true) => answer,
         }
     }
 
