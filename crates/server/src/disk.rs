@@ -17,6 +17,7 @@ mod closing;
 mod concurrent;
 mod directory;
 pub(crate) mod etcd;
+pub(crate) mod file_lock;
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod layout;

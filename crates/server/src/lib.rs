@@ -58,8 +58,9 @@ pub use self::{
         },
     },
     disk::{
-        FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file, layout::holds_etcd_data,
-        old_data::REPLACED_DIRECTORY, pending_join::PendingJoin, staged_restore::RESTORE_DIRECTORY,
+        FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file, file_lock::UnlockOnDrop,
+        layout::holds_etcd_data, old_data::REPLACED_DIRECTORY, pending_join::PendingJoin,
+        staged_restore::RESTORE_DIRECTORY,
     },
     observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered},
     os::{

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_backup::{BackupError, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
 use kvraft_base::{Disk as _, DiskFile};
-use kvraft_server::{RealDisk, is_data_directory};
+use kvraft_server::{RealDisk, UnlockOnDrop, is_data_directory};
 
 use crate::{
     Reporter,
@@ -31,7 +31,7 @@ pub(crate) struct Source<'a> {
     /// etcd's WAL directory, if this is a data directory or the database in one.
     wal: Option<PathBuf>,
     /// A shared file lock, which prevents etcd from starting on the database.
-    _lock: Option<File>,
+    _lock: Option<UnlockOnDrop>,
 }
 
 impl<'a> Source<'a> {
@@ -61,7 +61,7 @@ impl<'a> Source<'a> {
         );
         let wal = if is_folder { Some(given.join("member/wal")) } else { wal_beside(given)? };
         let modified_ms = found.modified().ok().map(unix_ms);
-        let lock = File::open(&path).with_context(|| path.display().to_string())?;
+        let lock = UnlockOnDrop(File::open(&path).with_context(|| path.display().to_string())?);
         match lock.try_lock_shared() {
             Err(TryLockError::WouldBlock) => bail!(
                 "etcd is running on {}: stop it first, or run 'etcdctl snapshot save FILE' and \

@@ -63,6 +63,13 @@ pub(crate) struct EtcdDirectory {
     records_size_bytes: OnceLock<u64>,
 }
 
+impl Drop for EtcdDirectory {
+    fn drop(&mut self) {
+        // Closing the file is not enough: see `UnlockOnDrop`.
+        drop(self.database.file.unlock());
+    }
+}
+
 /// The result of a conversion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Converted {

@@ -15,6 +15,7 @@ use super::{
     LOCK_FILE,
     directory::{Directory, Lookup, look_up},
     failure,
+    file_lock::UnlockOnDrop,
     own_files::is_lock,
 };
 
@@ -26,8 +27,8 @@ pub(super) struct Root {
     pub(super) directory: Arc<Directory>,
     /// The subdirectories that were used, by name.
     children: Mutex<BTreeMap<String, Arc<Directory>>>,
-    /// Closing this file releases the lock. `None` in read-only mode.
-    lock: Option<Mutex<File>>,
+    /// `None` in read-only mode.
+    lock: Option<Mutex<UnlockOnDrop>>,
 }
 
 fn acquire<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -121,7 +122,7 @@ impl Root {
     }
 
     /// Locks the directory. The error names the current holder.
-    fn take_lock(&self) -> Result<File, DiskError> {
+    fn take_lock(&self) -> Result<UnlockOnDrop, DiskError> {
         let failed = |error| failure("lock", &self.path.join(LOCK_FILE), &error);
         // Do not truncate: until this process has the lock, the file must keep the current holder's
         // process id.
@@ -132,6 +133,7 @@ impl Root {
             Err(TryLockError::WouldBlock) => return Err(locked_error(&self.path, &mut lock)),
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
+        let mut lock = UnlockOnDrop(lock);
         // Another program's file serves as the lock too, and keeps its contents.
         if !is_lock(&self.absolute_path.join(LOCK_FILE)) {
             return Ok(lock);
@@ -140,7 +142,8 @@ impl Root {
         // file stays empty, but the lock still works.
         let holder = format!("{}\n", std::process::id());
         let size = holder.len() as u64;
-        match lock.write_all(holder.as_bytes()).and_then(|()| lock.set_len(size)).map_err(failed) {
+        let written = lock.0.write_all(holder.as_bytes()).and_then(|()| lock.set_len(size));
+        match written.map_err(failed) {
             Err(error) if error.kind != DiskErrorKind::Full => Err(error),
             Ok(()) | Err(_) => Ok(lock),
         }
@@ -166,5 +169,21 @@ fn locked_error(directory: &Path, lock: &mut File) -> DiskError {
         operation: "lock",
         path: directory.display().to_string(),
         detail: format!("another process{holder} is using this data directory"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_is_released_while_a_child_process_has_a_copy_of_its_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let lock = || Root::open(directory.path()).unwrap().locked();
+        let root = lock().unwrap();
+        let _inherited = acquire(root.lock.as_ref().unwrap()).try_clone().unwrap();
+        assert_eq!(lock().unwrap_err().kind, DiskErrorKind::Locked);
+        drop(root);
+        lock().unwrap();
     }
 }
