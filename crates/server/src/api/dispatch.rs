@@ -58,8 +58,9 @@ use crate::{
         message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
-            CallKind, RangeParts, RefusedStream, Service, ServiceState, client_of, needs_leader,
-            required_permission, timeout_of, wait_for_first_request, wants_identity,
+            CallKind, RangeParts, RefusedStream, Service, ServiceState, client_of,
+            discard_first_request, needs_leader, required_permission, timeout_of,
+            wait_for_first_request, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -158,7 +159,7 @@ impl Dispatcher {
     /// Serves a call.
     pub(super) async fn dispatch<B>(
         &self,
-        request: Request<B>,
+        mut request: Request<B>,
         permit: RequestPermit,
     ) -> Result<Reply, Status>
     where
@@ -184,6 +185,9 @@ impl Dispatcher {
             let is_cut_off = self.state().edge.status_cache.is_cut_off();
             let delay = redirectable_after(self.state().request_timeout, is_cut_off);
             context.redirectable_from = Some(Instant::now() + delay);
+        }
+        if leader.is_err() {
+            Box::pin(discard_first_request(&mut request)).await;
         }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.

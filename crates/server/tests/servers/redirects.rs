@@ -119,13 +119,15 @@ async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
     stop_all(servers).await;
 }
 
-/// A login takes the same path. Each call races with the core's thread, so the test makes many.
+/// Logins use the same fallback. A wrong redirect occurs only if the core thread rejects the
+/// linearizable read before the fallback runs, so the test repeats the call.
 #[apply(bounded_test)]
 async fn lease_list_of_a_cut_off_member_is_never_redirected() {
     let (mut servers, configs, _directory) = start().await;
     stop_all(servers.split_off(1)).await;
     let mut go = KvClient::new(go_channel(&configs[0]));
     assert_eq!(go.range(go_request(range_request("k"))).await.unwrap_err().message(), REDIRECT);
+    // This client is never redirected, so its call returns once the fallback is active.
     let mut leases = LeaseClient::new(channel(&configs[0]));
     leases.lease_leases(LeaseLeasesRequest {}).await.unwrap();
 
@@ -296,7 +298,8 @@ async fn new_watch_on_a_partitioned_member_is_redirected_until_it_keeps_returnin
 
 const REQUEST_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns a stream with a token, whose first message follows after [`REQUEST_DELAY`].
+/// Returns a streaming request that sends `message` after [`REQUEST_DELAY`]. It has a token, so a
+/// cut-off member alternates between refusing and redirecting such streams.
 fn delayed_request<T>(message: T) -> Request<impl Stream<Item = T>> {
     let first = stream::once(sleep(REQUEST_DELAY).map(|()| message));
     let mut request = go_request(first.chain(stream::pending()));
@@ -320,6 +323,22 @@ async fn new_stream_is_refused_or_redirected_only_after_its_first_request() {
     leases.lease_keep_alive(delayed_request(LeaseKeepAliveRequest { id: 1 })).await.unwrap_err();
     assert!(began.elapsed() >= REQUEST_DELAY, "refusal after {:?}", began.elapsed());
     stop_all(servers).await;
+}
+
+/// A starting member rejects the stream with an error that the client must see in order to retry.
+#[apply(simulated_test)]
+async fn stream_that_requires_a_leader_is_rejected_only_after_its_first_request() {
+    let (servers, configs, _directory) = start().await;
+    stop_all(servers).await;
+    let server = run(&configs[0]).await;
+    sleep(Duration::from_secs(4)).await;
+    let mut request = delayed_request(watch_request("k", 0));
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let began = Instant::now();
+    let error = WatchClient::new(go_channel(&configs[0])).watch(request).await.unwrap_err();
+    assert_eq!(error.message(), "kvraft: no leader is currently known");
+    assert!(began.elapsed() >= REQUEST_DELAY, "rejection after {:?}", began.elapsed());
+    stop_all([server]).await;
 }
 
 /// A member that looks available can still end a stream, as it does once it is removed.

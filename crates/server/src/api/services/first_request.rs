@@ -10,31 +10,59 @@
 use std::{pin::Pin, time::Duration};
 
 use futures::StreamExt as _;
-use http_body_util::{BodyStream, StreamBody};
+use http_body::Body as HttpBody;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use kvraft_replica::policy::redirect::{Client, KEEP_ALIVE_HOLD};
-use tonic::{body::Body, codegen::http::request::Parts};
+use tonic::{
+    body::Body,
+    codegen::http::{HeaderMap, Request, request::Parts},
+};
 
 use super::{
     metadata::{client_of, is_lasting_keep_alive},
     streams::{KEEP_ALIVE_PATH, WATCH_PATH},
 };
 
-/// The client sends its first request at once, so this only has to outlast a busy machine.
+/// The longest wait. The client sends its first request at once, so this only covers delays.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Waits for the first request, without consuming it. Other clients' streams return at once.
-pub(crate) async fn wait_for_first_request(head: &Parts, requests: Body) -> Body {
-    if client_of(&head.headers) != Client::Go {
-        return requests;
+/// The time at which the Go client sends a stream's first request.
+#[derive(PartialEq, Eq)]
+enum FirstRequest {
+    Immediate,
+    /// `KeepAlive` sends nothing until a renewal is due. It retries after any error.
+    WhenDue,
+}
+
+impl FirstRequest {
+    /// Returns `None` unless the call is a watch or keep-alive stream of the Go client.
+    fn of(path: &str, headers: &HeaderMap) -> Option<Self> {
+        match path {
+            _ if client_of(headers) != Client::Go => None,
+            KEEP_ALIVE_PATH if is_lasting_keep_alive(headers) => Some(Self::WhenDue),
+            KEEP_ALIVE_PATH | WATCH_PATH => Some(Self::Immediate),
+            _ => None,
+        }
     }
-    let wait_max = match head.uri.path() {
-        // `KeepAlive` sends nothing until a renewal is due, and must be redirected before that.
-        KEEP_ALIVE_PATH if is_lasting_keep_alive(&head.headers) => KEEP_ALIVE_HOLD,
-        KEEP_ALIVE_PATH | WATCH_PATH => WAIT_MAX,
-        _ => return requests,
+}
+
+/// Waits for a stream's first request, without consuming it.
+pub(crate) async fn wait_for_first_request(head: &Parts, requests: Body) -> Body {
+    let wait_max = match FirstRequest::of(head.uri.path(), &head.headers) {
+        Some(FirstRequest::Immediate) => WAIT_MAX,
+        // A long wait would delay the stream's redirect.
+        Some(FirstRequest::WhenDue) => KEEP_ALIVE_HOLD,
+        None => return requests,
     };
     let mut frames = BodyStream::new(requests).peekable();
     // After the timeout, the stream is served without a request.
     _ = tokio::time::timeout(wait_max, Pin::new(&mut frames).peek()).await;
     Body::new(StreamBody::new(frames))
+}
+
+/// Waits for the first request of a stream that will be rejected, and discards it.
+pub(crate) async fn discard_first_request(call: &mut Request<impl HttpBody + Unpin>) {
+    if FirstRequest::of(call.uri().path(), call.headers()) == Some(FirstRequest::Immediate) {
+        drop(tokio::time::timeout(WAIT_MAX, call.body_mut().frame()).await);
+    }
 }

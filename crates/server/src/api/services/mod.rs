@@ -78,7 +78,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
 pub(crate) use self::{
-    first_request::wait_for_first_request,
+    first_request::{discard_first_request, wait_for_first_request},
     gate::CallKind,
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
