@@ -171,14 +171,16 @@ impl Schedule {
     }
 
     /// Waits until the next request is due. Returns the time from which to measure its latency, or
-    /// `None` once the schedule has ended. Without a rate, only [`Self::stop`] prevents the first
-    /// request.
+    /// `None` once the schedule has ended.
+    ///
+    /// Without a rate, the first request is issued even after the duration has passed, but never
+    /// after [`Self::stop`].
     pub(crate) async fn next(&self) -> Option<Instant> {
         let Some(rate) = self.rate else {
             // On a busy machine, a short duration can pass before any client runs.
             let is_first = self.taken_count.fetch_add(1, Ordering::Relaxed) == 0;
-            let is_over = if is_first { self.due.is_closed() } else { self.is_over() };
-            return (!is_over).then(Instant::now);
+            let has_ended = if is_first { self.due.is_closed() } else { self.is_over() };
+            return (!has_ended).then(Instant::now);
         };
         if let Ok(permit) = self.due.try_acquire() {
             permit.forget();

@@ -176,7 +176,8 @@ impl Service {
     {
         tokio::select! {
             biased;
-            // This comes first, because a cut-off server may reject `ask(true)` in its first poll.
+            // Poll the fallback first. A cut-off server can reject `ask(true)` immediately, which
+            // would redirect a call that the local state can serve.
             () = self.leader_overdue() => ask(false).await,
             answer = ask(true) => answer,
         }
