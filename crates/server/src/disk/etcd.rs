@@ -99,6 +99,13 @@ impl EtcdDirectory {
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             return refuse("etcd or another process is using its database: stop it first");
         }
+        // From here on, an error drops this, which releases the lock.
+        let directory = Self {
+            data_dir: data_dir.to_owned(),
+            member: member.clone(),
+            database: RealFile::new(file, path),
+            records_size_bytes: OnceLock::new(),
+        };
         // The commit renames `snap`, which cannot cross file systems.
         let device = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|it| it.dev());
         if device(snap.symlink_metadata()) != device(member.metadata()) {
@@ -119,9 +126,7 @@ impl EtcdDirectory {
             }
             rename(&adopted, &member.join(STAGING))?;
         }
-        let database = RealFile::new(file, path);
-        let records_size_bytes = OnceLock::new();
-        Ok(Self { data_dir: data_dir.to_owned(), member, database, records_size_bytes })
+        Ok(directory)
     }
 
     pub(crate) fn database(&self) -> &dyn DiskFile {

@@ -1,11 +1,11 @@
 //! Releases a file's lock without relying on `close`.
 //!
-//! While any thread starts a child process, that child has a copy of every descriptor. Closing a
-//! file would leave it locked until the child calls `exec`, so locking it again could fail.
+//! A child process has a copy of every descriptor until it calls `exec`. Closing a file in that
+//! interval does not release its lock, so locking it again could fail.
 
 use std::{fs::File, ops::Deref};
 
-/// A file that is unlocked when this is dropped.
+/// A file that is unlocked on drop. That also unlocks every copy of its descriptor.
 #[derive(Debug)]
 pub struct UnlockOnDrop(pub File);
 

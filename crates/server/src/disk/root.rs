@@ -27,7 +27,7 @@ pub(super) struct Root {
     pub(super) directory: Arc<Directory>,
     /// The subdirectories that were used, by name.
     children: Mutex<BTreeMap<String, Arc<Directory>>>,
-    /// `None` in read-only mode.
+    /// The locked file `LOCK`. `None` in read-only mode.
     lock: Option<Mutex<UnlockOnDrop>>,
 }
 

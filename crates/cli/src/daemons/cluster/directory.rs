@@ -18,6 +18,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_bootstrap::new_cluster_id;
+use kvraft_server::UnlockOnDrop;
 use kvraft_store::{Identity, LOST_AND_FOUND};
 use serde::{Deserialize, Serialize};
 
@@ -52,8 +53,7 @@ pub(crate) struct ClusterDirectory {
     marker: Marker,
     /// Whether the directory already held a cluster.
     pub(crate) used: bool,
-    /// Held, never read: closing it releases the lock.
-    _lock: File,
+    _lock: UnlockOnDrop,
 }
 
 /// The kind of data found in the directory `server-N`, where N exceeds the initial cluster size.
@@ -234,19 +234,19 @@ fn is_locked(path: &Path) -> bool {
     // A missing file is unlocked. A file that cannot be opened is another user's, and counts as
     // locked.
     match File::open(path) {
-        Ok(file) => file.try_lock_shared().is_err(),
+        Ok(file) => UnlockOnDrop(file).try_lock_shared().is_err(),
         Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
     }
 }
 
-fn lock(root: &Path) -> Result<File> {
+fn lock(root: &Path) -> Result<UnlockOnDrop> {
     let path = root.join(LOCK_FILE);
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
     let file = file.with_context(|| format!("cannot create {}", path.display()))?;
     if file.try_lock().is_err() {
         bail!("another `kvraft cluster` is running in {}", root.display());
     }
-    Ok(file)
+    Ok(UnlockOnDrop(file))
 }
 
 fn has_files(root: &Path) -> Result<bool> {

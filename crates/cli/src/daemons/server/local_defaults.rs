@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_client::diagnosis::without_scheme;
-use kvraft_server::{LOCK_FILE, read_identity};
+use kvraft_server::{LOCK_FILE, UnlockOnDrop, read_identity};
 
 use super::ServerArgs;
 use crate::common::local_cluster::BASE_PORT_DEFAULT;
@@ -170,7 +170,8 @@ fn reserve(addresses: [SocketAddr; 2]) -> Option<Vec<TcpListener>> {
 }
 
 fn is_locked(directory: &Path) -> bool {
-    File::open(directory.join(LOCK_FILE)).is_ok_and(|file| file.try_lock_shared().is_err())
+    File::open(directory.join(LOCK_FILE))
+        .is_ok_and(|file| UnlockOnDrop(file).try_lock_shared().is_err())
 }
 
 #[cfg(test)]
