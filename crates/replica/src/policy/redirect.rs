@@ -45,7 +45,7 @@ pub const HOLD_MIN: Duration = Duration::from_millis(100);
 /// The hold of a keep-alive stream that requires a leader. It uses up the TTL of its leases, but
 /// without it, the Go client's `KeepAliveOnce` would spin.
 ///
-/// A server also waits this long for the first request of a new `KeepAlive` stream.
+/// It is also the longest wait for the first request of a `KeepAlive` stream that is not rejected.
 pub const KEEP_ALIVE_HOLD: Duration = Duration::from_millis(25);
 
 /// The longest hold of a keep-alive stream. The `KeepAliveOnce` calls of a client look like one

@@ -187,6 +187,7 @@ impl Dispatcher {
             context.redirectable_from = Some(Instant::now() + delay);
         }
         if leader.is_err() {
+            // An earlier rejection could reach the Go client as `io.EOF`, which it does not retry.
             Box::pin(discard_first_request(&mut request)).await;
         }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a

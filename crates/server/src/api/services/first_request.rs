@@ -23,18 +23,20 @@ use super::{
     streams::{KEEP_ALIVE_PATH, WATCH_PATH},
 };
 
-/// The longest wait. The client sends its first request at once, so this only covers delays.
+/// The longest wait for a request that the client sends at once. It allows for network and
+/// scheduling delays.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The time at which the Go client sends a stream's first request.
 #[derive(PartialEq, Eq)]
-enum FirstRequest {
+enum FirstRequestTiming {
     Immediate,
-    /// `KeepAlive` sends nothing until a renewal is due. It retries after any error.
+    /// `KeepAlive` sends nothing until a renewal is due. It reopens its stream after any error, so
+    /// `io.EOF` is harmless.
     WhenDue,
 }
 
-impl FirstRequest {
+impl FirstRequestTiming {
     /// Returns `None` unless the call is a watch or keep-alive stream of the Go client.
     fn of(path: &str, headers: &HeaderMap) -> Option<Self> {
         match path {
@@ -48,10 +50,10 @@ impl FirstRequest {
 
 /// Waits for a stream's first request, without consuming it.
 pub(crate) async fn wait_for_first_request(head: &Parts, requests: Body) -> Body {
-    let wait_max = match FirstRequest::of(head.uri.path(), &head.headers) {
-        Some(FirstRequest::Immediate) => WAIT_MAX,
+    let wait_max = match FirstRequestTiming::of(head.uri.path(), &head.headers) {
+        Some(FirstRequestTiming::Immediate) => WAIT_MAX,
         // A long wait would delay the stream's redirect.
-        Some(FirstRequest::WhenDue) => KEEP_ALIVE_HOLD,
+        Some(FirstRequestTiming::WhenDue) => KEEP_ALIVE_HOLD,
         None => return requests,
     };
     let mut frames = BodyStream::new(requests).peekable();
@@ -60,9 +62,12 @@ pub(crate) async fn wait_for_first_request(head: &Parts, requests: Body) -> Body
     Body::new(StreamBody::new(frames))
 }
 
-/// Waits for the first request of a stream that will be rejected, and discards it.
+/// Waits for the first request of a stream that will be rejected, and discards it. Returns at once
+/// for `KeepAlive`, whose search for a leader depends on the timing of its rejections.
 pub(crate) async fn discard_first_request(call: &mut Request<impl HttpBody + Unpin>) {
-    if FirstRequest::of(call.uri().path(), call.headers()) == Some(FirstRequest::Immediate) {
+    if FirstRequestTiming::of(call.uri().path(), call.headers())
+        == Some(FirstRequestTiming::Immediate)
+    {
         drop(tokio::time::timeout(WAIT_MAX, call.body_mut().frame()).await);
     }
 }
