@@ -105,7 +105,7 @@ fn files_that_were_restored_into_the_guard_are_adopted() {
 #[test]
 fn commit_that_is_interrupted_before_etcds_files_move_is_undone() {
     let folder = TempDir::new().unwrap();
-    let member = stage(folder.path()).member;
+    let member = stage(folder.path()).member.clone();
     fs::rename(member.join(STAGING), member.join(ADOPTED)).unwrap();
     drop(RealDisk::open(folder.path()).unwrap());
     assert!(holds_etcd_data(folder.path()) && try_read(folder.path()).is_none());
@@ -132,7 +132,7 @@ fn commit_that_is_interrupted_at_any_later_step_is_completed() {
     ];
     for count in 2..=renames.len() {
         let folder = TempDir::new().unwrap();
-        let member = stage(folder.path()).member;
+        let member = stage(folder.path()).member.clone();
         for (from, to) in &renames[..count] {
             fs::rename(member.join(from), member.join(to)).unwrap();
         }
