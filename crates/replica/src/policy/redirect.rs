@@ -20,6 +20,7 @@
 //! - at most `CALL_COUNT_MAX` calls are remembered. Any further call gets the longest hold.
 
 mod keep_alives;
+mod new_streams;
 mod peers;
 mod watch_search;
 mod watchers;
@@ -30,6 +31,7 @@ use kvraft_base::{Instant, checksum, checksum_append, checksum_seeded};
 
 pub use self::{
     keep_alives::KeepAliveSearch,
+    new_streams::{NewStream, StreamRefusals},
     peers::Peers,
     watch_search::WatchSearch,
     watchers::{Resumption, Watchers},

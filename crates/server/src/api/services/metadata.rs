@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use kvraft_proto::{METADATA_CLIENT, METADATA_IDENTITY};
-use kvraft_replica::policy::redirect::Client;
+use kvraft_replica::policy::redirect::{Client, NewStream, Stream};
 use tonic::codegen::http::{HeaderMap, HeaderName, header::USER_AGENT};
 
+use super::streams::{KEEP_ALIVE_PATH, WATCH_PATH};
 use crate::api::{auth::token, message::find_header};
 
 // Static, so that the header names are not parsed on every call.
@@ -60,6 +61,21 @@ pub(super) fn is_lasting_keep_alive(headers: &HeaderMap) -> bool {
 /// lease, and a refused one hides the loss of the leader from the client's sessions.
 pub(super) fn is_redirectable_keep_alive(headers: &HeaderMap) -> bool {
     client_of(headers) == Client::Go && is_lasting_keep_alive(headers) && token(headers).is_none()
+}
+
+/// Returns `None` unless the call is a watch or keep-alive stream of the Go client.
+pub(super) fn new_go_stream(path: &str, headers: &HeaderMap) -> Option<NewStream> {
+    let kind = match path {
+        WATCH_PATH => Stream::Watch,
+        KEEP_ALIVE_PATH => Stream::KeepAlive,
+        _ => return None,
+    };
+    (client_of(headers) == Client::Go).then(|| NewStream {
+        kind,
+        needs_leader: needs_leader(headers),
+        has_token: token(headers).is_some(),
+        is_lasting_keep_alive: kind == Stream::KeepAlive && is_lasting_keep_alive(headers),
+    })
 }
 
 /// Whether the client asks this server to identify its cluster.

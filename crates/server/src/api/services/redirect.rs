@@ -3,10 +3,7 @@
 //!
 //! [`Redirector`]: kvraft_replica::policy::redirect::Redirector
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use kvraft_base::{Address, Instant};
 use kvraft_replica::{
@@ -20,15 +17,12 @@ use tonic::{Status, codegen::http::HeaderMap};
 
 use super::{
     Service, errors,
-    metadata::{client_of, is_lasting_keep_alive, needs_leader, timeout_of},
+    metadata::{client_of, is_lasting_keep_alive, needs_leader, new_go_stream, timeout_of},
     streams::{KEEP_ALIVE_PATH, WATCH_PATH},
 };
-use crate::{
-    api::auth::token,
-    runtime::{
-        client_memory::Account,
-        redirects::{AUDIT_REPORT_INTERVAL, refuses_connections},
-    },
+use crate::runtime::{
+    client_memory::Account,
+    redirects::{AUDIT_REPORT_INTERVAL, refuses_connections},
 };
 
 impl Service {
@@ -134,21 +128,11 @@ impl Service {
             }
     }
 
-    /// Decides whether a new stream gets a [`RefusedStream`]. Call this once for each stream: the
-    /// result alternates among a connection's redirected streams that have a token. The Go client
-    /// logs in before each stream, so with two endpoints, its streams would otherwise always reach
-    /// the same one.
+    /// Whether a new stream gets a [`RefusedStream`]. Call this once for each stream.
     pub(crate) fn decide_stream_refusal(&self, path: &str, headers: &HeaderMap) -> bool {
-        let kind = match path {
-            WATCH_PATH => Stream::Watch,
-            KEEP_ALIVE_PATH => Stream::KeepAlive,
-            _ => return false,
-        };
+        let Some(stream) = new_go_stream(path, headers) else { return false };
         let cause = self.status_cache().unavailability();
-        cause.is_some_and(|cause| kind.is_redirected(cause, needs_leader(headers)))
-            && client_of(headers) == Client::Go
-            && token(headers).is_some()
-            && !self.account().has_refused_stream.fetch_not(Ordering::Relaxed)
+        self.account().stream_refusals.lock().on_new_stream(stream, cause)
     }
 
     /// Records that a call gets "no leader" at once. Returns the time to hold that error.

@@ -5,7 +5,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
-use kvraft_replica::policy::redirect::{KeepAliveSearch, WatchSearch};
+use kvraft_replica::policy::redirect::{KeepAliveSearch, StreamRefusals, WatchSearch};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -68,8 +68,7 @@ pub(crate) struct Account {
     pub(crate) opened_at: Instant,
     /// Cancelled when the client must use a new connection for further calls.
     pub(crate) reconnect: CancellationToken,
-    /// Whether the last stream that could be redirected at its opening was refused.
-    pub(crate) has_refused_stream: AtomicBool,
+    pub(crate) stream_refusals: Mutex<StreamRefusals>,
     pub(crate) keep_alive_search: Mutex<KeepAliveSearch>,
     pub(crate) watch_search: Mutex<WatchSearch>,
 }
@@ -121,7 +120,7 @@ impl Account {
             outgoing: Direction::default(),
             opened_at: Instant::now(),
             reconnect: CancellationToken::new(),
-            has_refused_stream: AtomicBool::new(false),
+            stream_refusals: Mutex::default(),
             keep_alive_search: Mutex::default(),
             watch_search: Mutex::default(),
         });
