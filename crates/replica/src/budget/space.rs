@@ -160,6 +160,27 @@ impl SpaceBudget {
         if self.reserve_bytes == 0 { u64::MAX } else { self.available(Purpose::Entry) / 3 }
     }
 
+    /// The size of the entries that a follower may accept from one Append. It is 0 below the floor
+    /// for entries.
+    ///
+    /// Above that floor, it is half of the free space, because the journal and the table each need
+    /// a copy. A lower limit could block a put that the leader has admitted, and all later entries.
+    pub(crate) fn append_bytes_max(&self) -> u64 {
+        match self.reserve_bytes {
+            0 => u64::MAX,
+            _ if self.allows(Purpose::Entry) => self.free_bytes / 2,
+            _ => 0,
+        }
+    }
+
+    /// Whether the free space must be measured again, once `unsampled_bytes` of entries have been
+    /// written. With little free space, every write needs a sample, because a stale sample could
+    /// admit an entry that does not fit.
+    pub(crate) fn needs_sample(&self, unsampled_bytes: u64) -> bool {
+        let has_little_space = self.free_bytes < self.reserve_bytes / 2;
+        unsampled_bytes > if has_little_space { 0 } else { self.floor(Purpose::Entry) }
+    }
+
     /// The smallest reserve file has `reserve / 4` bytes, and unsynced entries may use half of it.
     /// The rest is for the last request, and for the entries since the last sample. Without a
     /// reserve, there is no limit.

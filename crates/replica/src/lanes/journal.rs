@@ -87,7 +87,10 @@ impl JournalLane {
 
     fn sample_free_space(&mut self, out: &mut Vec<LaneOutput>) {
         self.unsampled_bytes = 0;
-        out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
+        if let Some(free_bytes) = self.room() {
+            self.budget.free_bytes = free_bytes;
+            out.push(LaneOutput::Node(NodeIn::Room(free_bytes)));
+        }
     }
 
     /// Processes all inputs in `inbox` as one batch: [`Self::persist`], then [`Self::maintain`].
@@ -235,8 +238,7 @@ impl JournalLane {
         };
         self.journal.sync().map_err(Fatal::Journal)?;
         out.push(LaneOutput::Node(NodeIn::Durable(write)));
-        // Sample before new entries can have used up their floor.
-        if self.unsampled_bytes > self.budget.floor(Purpose::Entry) {
+        if self.budget.needs_sample(self.unsampled_bytes) {
             self.sample_free_space(out);
         }
         Ok(())

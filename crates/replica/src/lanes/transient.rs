@@ -54,7 +54,7 @@ transient_states! {
     DiskScarce: "disk-scarce",
     /// The follower drops entries that write values.
     ReplicationPaused: "replication-paused",
-    /// The follower drops all entries.
+    /// The follower has no space for the next entry.
     DiskExhausted: "disk-exhausted",
     /// The table exceeds its quota.
     OverQuota: "over-quota",

@@ -370,7 +370,10 @@ impl Journal {
         // Grow the file ahead of the log. The sync of this batch then also persists the file size
         // that the next batches need.
         let step = self.fill_bytes();
-        let headroom = (2 * self.unsynced_size).max(step.min(batch_end));
+        // A follower on a nearly full disk may have only twice the batch's size free.
+        let burst_size =
+            if self.is_scarce { self.unsynced_size / 2 } else { 2 * self.unsynced_size };
+        let headroom = burst_size.max(step.min(batch_end));
         let ahead = (batch_end + headroom).next_multiple_of(step).min(self.segment_size);
         let wanted = ahead.max(batch_end + SECTOR);
         if self.filled < wanted && self.filled < batch_end + headroom {
@@ -382,7 +385,9 @@ impl Journal {
             self.active().file.sync()?;
             self.durable_file_size = self.filled;
         }
-        let write_end = self.zero_fill.advance(&self.runs, batch_end, self.filled);
+        // Zeroes take space even in a sparse file, so a nearly full disk gets only its small step.
+        let zeroes_end_max = self.filled.min(batch_end.next_multiple_of(step));
+        let write_end = self.zero_fill.advance(&self.runs, batch_end, zeroes_end_max);
         Ok(usize::try_from(write_end - self.end).expect("segments fit in memory"))
     }
 

@@ -38,8 +38,8 @@ impl ZeroFill {
     }
 
     /// Returns the offset up to which to write, for a batch that follows `runs`.
-    /// Invariant: `batch_end <= result <= file_size`.
-    pub(super) fn advance(&mut self, runs: &VecDeque<Run>, batch_end: u64, file_size: u64) -> u64 {
+    /// Invariant: `batch_end <= result <= end_max`.
+    pub(super) fn advance(&mut self, runs: &VecDeque<Run>, batch_end: u64, end_max: u64) -> u64 {
         if batch_end <= self.written_end {
             return batch_end;
         }
@@ -48,7 +48,7 @@ impl ZeroFill {
             self.written_end = batch_end;
         } else {
             self.step_bytes = (2 * self.step_bytes).clamp(STEP_BYTES_MIN, FILL_BYTES);
-            self.written_end = batch_end.next_multiple_of(self.step_bytes).min(file_size);
+            self.written_end = batch_end.next_multiple_of(self.step_bytes).min(end_max);
         }
         self.written_end
     }

@@ -14,7 +14,7 @@
 //!   limited.
 //! - A follower that has lost its table saves space for the snapshot, unless the quorum needs that
 //!   follower.
-//! - A follower accepts no more unsynced entries than its disk can hold.
+//! - A follower accepts no more entries than its disk can hold, including the unsynced ones.
 //! - A leader delays commands while `unsynced > max(reserve / 8, a follower's backlog)`, so that
 //!   its reserve file covers the unsynced entries.
 //! - With almost no space left, a follower drops all entries, since a leader that runs an older
@@ -93,6 +93,9 @@ pub(super) struct DiskSpace {
     /// The index of each unapplied proposal of this leader, and the demand that it will add.
     proposals: VecDeque<(Index, u64)>,
     proposals_bytes: u64,
+    /// The size of the first entry in the last Append that had one. The leader resends a dropped
+    /// entry, so [`Mode::Exhausted`] lasts until this size fits.
+    offered_entry_bytes: u64,
     mode: Mode,
     successor_wait: SuccessorWait,
     /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
@@ -171,7 +174,7 @@ impl DiskSpace {
     fn update_scarcity(&mut self) {
         let budget = self.budget();
         self.needs_headroom |= budget.has_headroom();
-        if !budget.allows(Purpose::Put) {
+        if !budget.allows(Purpose::Put) || !self.has_room_for_offered_entry() {
             self.mode = self.mode.max(Mode::Scarce);
         } else if budget.has_headroom() || !self.needs_headroom {
             self.mode = Mode::Normal;
@@ -194,23 +197,33 @@ impl DiskSpace {
         self.sample_at
     }
 
-    /// Whether to treat a message as lost, because there is no space for its entries.
-    pub(super) fn drops(
+    /// Shortens an Append to the entries that fit; the leader resends the others. Returns `None` if
+    /// the whole message must be treated as lost.
+    pub(super) fn admit(
         &mut self,
         cx: &Context,
         health: &ClusterHealth,
-        message: &Message,
-    ) -> bool {
-        let Body::Append { entries, .. } = &message.body else { return false };
-        if !self.allows(Purpose::Entry) && !entries.is_empty() {
+        mut message: Message,
+    ) -> Option<Message> {
+        let Body::Append { entries, .. } = &mut message.body else { return Some(message) };
+        let Some(first) = entries.first() else { return Some(message) };
+        self.offered_entry_bytes = first.size_bytes() as u64;
+        if !self.has_room_for_offered_entry() {
             self.mode = Mode::Exhausted;
-            return true;
+            return None;
         }
-        let is_short = self.mode == Mode::Paused
-            || self.exceeds_unsynced_limit(cx, entries)
-            || self.saves_space_for_snapshot(cx, health);
+        entries.truncate(count_fitting(entries, self.budget().append_bytes_max()));
+        if self.exceeds_unsynced_limit(cx, entries) {
+            return None;
+        }
+        let is_short = self.mode == Mode::Paused || self.saves_space_for_snapshot(cx, health);
         // Entries that write no values still pass, because they may be needed to free space.
-        is_short && has_footprint(entries, Footprint::Grows)
+        let is_dropped = is_short && has_footprint(entries, Footprint::Grows);
+        (!is_dropped).then_some(message)
+    }
+
+    fn has_room_for_offered_entry(&self) -> bool {
+        self.allows(Purpose::Entry) && self.offered_entry_bytes <= self.budget().append_bytes_max()
     }
 
     /// Whether `entries` may not fit beside the unsynced ones, which no sample includes. It is
@@ -366,12 +379,16 @@ impl DiskSpace {
     ) {
         self.settle_proposals(cx);
         self.update_scarcity();
+        // A leader receives no Appends, so the last one must not keep it exhausted.
+        if cx.is_leading() {
+            self.offered_entry_bytes = 0;
+        }
         // Falling behind keeps the cluster writable only if the others can commit without this
         // server.
         let may_pause = self.is_low() && !cx.is_leading() && !health.is_needed_for_quorum(cx);
         self.mode = match self.mode {
             Mode::Normal => Mode::Normal,
-            Mode::Exhausted if !self.allows(Purpose::Entry) => Mode::Exhausted,
+            Mode::Exhausted if !self.has_room_for_offered_entry() => Mode::Exhausted,
             Mode::Paused | Mode::Exhausted if may_pause => Mode::Paused,
             Mode::Scarce if may_pause && !self.allows(Purpose::ReplicatedPut) => Mode::Paused,
             Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,
@@ -488,6 +505,15 @@ impl DiskSpace {
             Mode::Exhausted => states.insert(TransientState::DiskExhausted),
         }
     }
+}
+
+/// The number of leading entries that together take at most `size_bytes_max`.
+fn count_fitting(entries: &[Entry], size_bytes_max: u64) -> usize {
+    let totals = entries.iter().scan(0, |total, entry| {
+        *total += entry.size_bytes() as u64;
+        Some(*total)
+    });
+    totals.take_while(|total| *total <= size_bytes_max).count()
 }
 
 fn has_footprint(entries: &[Entry], footprint: Footprint) -> bool {

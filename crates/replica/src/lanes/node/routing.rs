@@ -308,9 +308,11 @@ impl Node {
 
     fn on_messages(&mut self, now: Instant, from: MemberId, messages: Vec<Message>) {
         for message in messages {
-            if self.admission.disk.drops(&self.cx, &self.admission.health, &message) {
+            let Some(message) =
+                self.admission.disk.admit(&self.cx, &self.admission.health, message)
+            else {
                 continue; // Treat the message as lost.
-            }
+            };
             // The connection identifies the sender, so one peer cannot vote or acknowledge for
             // another.
             if message.from == from {

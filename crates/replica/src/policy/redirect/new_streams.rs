@@ -44,7 +44,8 @@ impl NewStream {
     }
 }
 
-/// Refuses every second stream of one connection that has a token and would be redirected.
+/// Chooses HTTP/2's `REFUSED_STREAM` for every second stream that has a token and would be
+/// redirected. Each connection has one instance.
 ///
 /// The Go client logs in before each stream, so with two endpoints, its streams would otherwise
 /// always reach the same one. gRPC reopens a refused stream on the next endpoint without a login.

@@ -258,3 +258,34 @@ fn follower_accepts_no_more_unsynced_entries_than_its_disk_holds() {
     group.advance(3 * SECOND);
     assert_eq!(group.status(C).last, group.status(A).last);
 }
+
+#[test]
+fn unsynced_limit_also_applies_to_entries_that_write_no_values() {
+    let options = NodeOptions { reserve_size_bytes: 16_000, ..NodeOptions::default() };
+    let mut group = Group::led_by_a_with(options, |_| {});
+    measure(&mut group, C, 100_000);
+    let before = group.status(C).last.index;
+    group.hung.push(C);
+    for _ in 0..12 {
+        let delete = DeleteRangeRequest { key: vec![7; 10_000].into(), ..Default::default() };
+        group.propose(A, Request::DeleteRange(delete));
+        group.settle();
+    }
+    assert_eq!(group.status(C).last.index.0 - before.0, 3);
+}
+
+#[test]
+fn follower_reports_a_full_disk_until_a_dropped_entry_fits() {
+    let options = NodeOptions { reserve_size_bytes: 16_000, ..NodeOptions::default() };
+    let mut group = Group::led_by_a_with(options, |_| {});
+    // This space allows puts, but not one of the following size.
+    measure(&mut group, C, 30_000);
+    group.propose(A, Group::put_of(vec![7; 20_000]));
+    group.advance(10 * SECOND);
+    assert_eq!(group.nodes[&C].stall(), Some(Stall::DiskFull));
+
+    measure(&mut group, C, 50_000);
+    group.advance(3 * SECOND);
+    assert_eq!(group.status(C).last, group.status(A).last);
+    assert_eq!(group.nodes[&C].stall(), None);
+}

@@ -1,5 +1,6 @@
 //! Full disks: no committed entry ends a server, and deleting keys always makes puts resume.
 
+mod exhausted;
 mod pages;
 mod procedure;
 mod small_disk;
