@@ -99,6 +99,12 @@ impl Raft {
         self.core.log.window_size_bytes()
     }
 
+    /// Whether the log already has this entry of a leader, or has committed its index.
+    #[must_use]
+    pub fn has_entry(&self, position: Position) -> bool {
+        position.index <= self.core.commit || self.core.log.contains(position)
+    }
+
     /// Whether the entries that are not yet durable take more than `size_bytes`.
     #[must_use]
     pub fn unsynced_exceeds(&self, size_bytes: usize) -> bool {

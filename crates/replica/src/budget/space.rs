@@ -166,10 +166,15 @@ impl SpaceBudget {
     /// Above that floor, it is half of the free space, because the journal and the table each need
     /// a copy. A lower limit could block a put that the leader has admitted, and all later entries.
     pub(crate) fn append_bytes_max(&self) -> u64 {
-        match self.reserve_bytes {
-            0 => u64::MAX,
-            _ if self.allows(Purpose::Entry) => self.free_bytes / 2,
-            _ => 0,
+        if self.reserve_bytes == 0 {
+            u64::MAX
+        } else if !self.allows(Purpose::Entry) {
+            0
+        } else if self.has_free_pages {
+            // The table's copy takes no further space.
+            self.available(Purpose::Entry).max(self.free_bytes / 2)
+        } else {
+            self.free_bytes / 2
         }
     }
 

@@ -370,9 +370,7 @@ impl Journal {
         // Grow the file ahead of the log. The sync of this batch then also persists the file size
         // that the next batches need.
         let step = self.fill_bytes();
-        // A follower on a nearly full disk may have only twice the batch's size free.
-        let burst_size =
-            if self.is_scarce { self.unsynced_size / 2 } else { 2 * self.unsynced_size };
+        let burst_size = (2 * self.unsynced_size).min(self.headroom_bytes_max(size));
         let headroom = burst_size.max(step.min(batch_end));
         let ahead = (batch_end + headroom).next_multiple_of(step).min(self.segment_size);
         let wanted = ahead.max(batch_end + SECTOR);
@@ -389,6 +387,13 @@ impl Journal {
         let zeroes_end_max = self.filled.min(batch_end.next_multiple_of(step));
         let write_end = self.zero_fill.advance(&self.runs, batch_end, zeroes_end_max);
         Ok(usize::try_from(write_end - self.end).expect("segments fit in memory"))
+    }
+
+    /// Without sparse files, growing the file ahead takes space at once. A nearly full disk needs
+    /// that space for a batch of `size` bytes, and for the table's copy of it.
+    fn headroom_bytes_max(&self, size: u64) -> u64 {
+        let free_bytes = if self.is_scarce { self.disk.free_bytes().ok() } else { None };
+        free_bytes.map_or(u64::MAX, |free_bytes| free_bytes.saturating_sub(2 * size))
     }
 
     fn check_hard_state(&self, next: HardState) {

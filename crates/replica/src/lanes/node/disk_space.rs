@@ -31,7 +31,7 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{Entry, EntryKind, Index, Instant, MemberId};
+use kvraft_base::{Entry, EntryKind, Index, Instant, MemberId, Position};
 use kvraft_kv::{DiskDemand, Footprint};
 use kvraft_raft::{Body, Message};
 use kvraft_store::RetentionBounds;
@@ -83,6 +83,14 @@ enum SuccessorWait {
     Overdue,
 }
 
+/// An entry that did not fit. The leader resends it, so [`Mode::Exhausted`] lasts until it fits.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct DroppedEntry {
+    /// The end of the log at that time. Once the log changes, the entry is no longer the next one.
+    log_end: Position,
+    size_bytes: u64,
+}
+
 /// The disk space status of this server and its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct DiskSpace {
@@ -93,9 +101,7 @@ pub(super) struct DiskSpace {
     /// The index of each unapplied proposal of this leader, and the demand that it will add.
     proposals: VecDeque<(Index, u64)>,
     proposals_bytes: u64,
-    /// The size of the first entry in the last Append that had one. The leader resends a dropped
-    /// entry, so [`Mode::Exhausted`] lasts until this size fits.
-    offered_entry_bytes: u64,
+    dropped_entry: Option<DroppedEntry>,
     mode: Mode,
     successor_wait: SuccessorWait,
     /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
@@ -174,7 +180,7 @@ impl DiskSpace {
     fn update_scarcity(&mut self) {
         let budget = self.budget();
         self.needs_headroom |= budget.has_headroom();
-        if !budget.allows(Purpose::Put) || !self.has_room_for_offered_entry() {
+        if !budget.allows(Purpose::Put) || !self.has_room_for_next_entry() {
             self.mode = self.mode.max(Mode::Scarce);
         } else if budget.has_headroom() || !self.needs_headroom {
             self.mode = Mode::Normal;
@@ -206,24 +212,34 @@ impl DiskSpace {
         mut message: Message,
     ) -> Option<Message> {
         let Body::Append { entries, .. } = &mut message.body else { return Some(message) };
-        let Some(first) = entries.first() else { return Some(message) };
-        self.offered_entry_bytes = first.size_bytes() as u64;
-        if !self.has_room_for_offered_entry() {
+        // A resent entry takes no space, and the leader may need its acknowledgement.
+        let known_count = entries.iter().take_while(|it| cx.raft.has_entry(it.position())).count();
+        let count = known_count + self.count_admitted(cx, health, &entries[known_count..]);
+        let is_lost = count == 0 && !entries.is_empty();
+        entries.truncate(count);
+        (!is_lost).then_some(message)
+    }
+
+    /// Decides how many of an Append's new entries this follower accepts.
+    fn count_admitted(&mut self, cx: &Context, health: &ClusterHealth, entries: &[Entry]) -> usize {
+        let Some(first) = entries.first() else { return 0 };
+        let fitting = &entries[..count_fitting(entries, self.budget().append_bytes_max())];
+        if fitting.is_empty() {
+            let size_bytes = first.size_bytes() as u64;
+            self.dropped_entry = Some(DroppedEntry { log_end: cx.raft.last(), size_bytes });
             self.mode = Mode::Exhausted;
-            return None;
-        }
-        entries.truncate(count_fitting(entries, self.budget().append_bytes_max()));
-        if self.exceeds_unsynced_limit(cx, entries) {
-            return None;
+            return 0;
         }
         let is_short = self.mode == Mode::Paused || self.saves_space_for_snapshot(cx, health);
         // Entries that write no values still pass, because they may be needed to free space.
-        let is_dropped = is_short && has_footprint(entries, Footprint::Grows);
-        (!is_dropped).then_some(message)
+        let is_dropped = self.exceeds_unsynced_limit(cx, fitting)
+            || (is_short && has_footprint(fitting, Footprint::Grows));
+        if is_dropped { 0 } else { fitting.len() }
     }
 
-    fn has_room_for_offered_entry(&self) -> bool {
-        self.allows(Purpose::Entry) && self.offered_entry_bytes <= self.budget().append_bytes_max()
+    fn has_room_for_next_entry(&self) -> bool {
+        let size_bytes = self.dropped_entry.map_or(0, |entry| entry.size_bytes);
+        self.allows(Purpose::Entry) && size_bytes <= self.budget().append_bytes_max()
     }
 
     /// Whether `entries` may not fit beside the unsynced ones, which no sample includes. It is
@@ -378,17 +394,14 @@ impl DiskSpace {
         out: &mut Vec<LaneOutput>,
     ) {
         self.settle_proposals(cx);
+        self.dropped_entry.take_if(|entry| entry.log_end != cx.raft.last());
         self.update_scarcity();
-        // A leader receives no Appends, so the last one must not keep it exhausted.
-        if cx.is_leading() {
-            self.offered_entry_bytes = 0;
-        }
         // Falling behind keeps the cluster writable only if the others can commit without this
         // server.
         let may_pause = self.is_low() && !cx.is_leading() && !health.is_needed_for_quorum(cx);
         self.mode = match self.mode {
             Mode::Normal => Mode::Normal,
-            Mode::Exhausted if !self.has_room_for_offered_entry() => Mode::Exhausted,
+            Mode::Exhausted if !self.has_room_for_next_entry() => Mode::Exhausted,
             Mode::Paused | Mode::Exhausted if may_pause => Mode::Paused,
             Mode::Scarce if may_pause && !self.allows(Purpose::ReplicatedPut) => Mode::Paused,
             Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use kvraft_base::MemberId;
 use kvraft_kv::{DeleteRangeRequest, Request};
-use kvraft_raft::{Body, Change};
+use kvraft_raft::{Body, Change, Message};
 use kvraft_replica::{ClientRequest, Failure, Frame, NodeIn, NodeOptions, Stall};
 
-use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND, frame_from};
 
 fn measure(group: &mut Group, id: MemberId, left: u64) {
     group.input_and_settle(id, vec![NodeIn::Room(left)]);
@@ -35,11 +35,15 @@ const VERY_LOW: u64 = 20 << 20;
 /// A group in which B is dead, so that the quorum needs C.
 fn group_without_b() -> Group {
     let mut group = Group::led_by_a();
+    stop_b(&mut group);
+    group
+}
+
+fn stop_b(group: &mut Group) {
     group.nodes.remove(&B);
     for id in [A, C] {
         group.input(id, vec![NodeIn::Disconnected(B)]);
     }
-    group
 }
 
 fn assert_no_alarm(group: &Group) {
@@ -288,4 +292,51 @@ fn follower_reports_a_full_disk_until_a_dropped_entry_fits() {
     group.advance(3 * SECOND);
     assert_eq!(group.status(C).last, group.status(A).last);
     assert_eq!(group.nodes[&C].stall(), None);
+}
+
+/// A group with a reserve of 16,000 bytes, in which the quorum needs C.
+fn small_group_without_b() -> Group {
+    let options = NodeOptions { reserve_size_bytes: 16_000, ..NodeOptions::default() };
+    let mut group = Group::led_by_a_with(options, |_| {});
+    stop_b(&mut group);
+    group
+}
+
+#[test]
+fn follower_without_room_acknowledges_a_resent_entry() {
+    let mut group = small_group_without_b();
+    group.pass = Box::new(|sent| sent.from != C);
+    let ticket = group.propose(A, Group::put_of(vec![7; 6000]));
+    group.settle();
+    let is_append = |it: &Message| matches!(it.body, Body::Append { .. });
+    let append = group.sent.iter().rev().find(|sent| {
+        sent.to == C
+            && matches!(&sent.frame, Frame::Raft(messages) if messages.iter().any(is_append))
+    });
+    let resent = frame_from(A, &append.unwrap().frame);
+    measure(&mut group, C, 5000);
+
+    group.heal();
+    group.input_and_settle(C, vec![resent]);
+    assert!(group.is_done(ticket));
+}
+
+#[test]
+fn follower_with_free_pages_needs_space_only_for_its_journal() {
+    let mut group = small_group_without_b();
+    group.input_and_settle(C, vec![NodeIn::TableRoom(true)]);
+    measure(&mut group, C, 8500);
+    let ticket = group.propose(A, Group::put_of(vec![7; 6400]));
+    group.settle();
+    assert!(group.is_done(ticket));
+}
+
+#[test]
+fn accepted_large_entry_does_not_make_the_disk_low() {
+    let mut group = small_group_without_b();
+    let ticket = group.propose(A, Group::put_of(vec![7; 20_000]));
+    group.settle();
+    assert!(group.is_done(ticket));
+    measure(&mut group, C, 30_000);
+    assert_eq!(put(&mut group, A), Ok(()));
 }
