@@ -27,7 +27,7 @@ fn start_with_full_follower(tune: fn(&mut OpenOptions), free_bytes: u64) -> Grou
     for _ in 0..2 {
         // The reserve file counts as free space. It is missing if it does not fit.
         drop(group.disks[&C].remove("reserve"));
-        group.disks[&C].sync_dir("").unwrap();
+        group.disks[&C].sync_dir("").expect("the disk works");
         leave_free(&group, C, free_bytes);
         wait(&mut group, 3000);
     }
