@@ -247,15 +247,14 @@ impl Raft {
 
     /// Appends the missing entries, after truncating any conflicting ones.
     fn append_entries(&mut self, entries: Vec<Entry>) {
-        let core = &mut self.core;
         for entry in entries {
-            let have = entry.index <= core.log.last().index;
             // Only a conflict truncates the log (§5.3). A delayed or repeated Append must not
             // remove later entries, which may be acknowledged already.
-            if entry.index <= core.commit || (have && core.log.contains(entry.position())) {
+            if self.has_entry(entry.position()) {
                 continue;
             }
-            if have {
+            let core = &mut self.core;
+            if entry.index <= core.log.last().index {
                 core.truncate(entry.index);
                 if let Role::Follower(follower) = &mut self.role {
                     follower.received = follower.received.min(entry.index.prev());
