@@ -1,7 +1,7 @@
-//! A follower that the quorum needs accepts entries until its journal has no space, and survives.
+//! A server survives entries that exceed its free space.
 
 use kvraft_base::Disk as _;
-use kvraft_replica::{Frame, NodeIn, OpenOptions, Outcome};
+use kvraft_replica::{Failure, Frame, NodeIn, OpenOptions, Outcome};
 
 use super::{RESERVE_BYTES, leave_free, set_reserve, start_tuned, until, wait};
 use crate::harness::{A, B, C, ReplicaGroup as Group};
@@ -82,4 +82,35 @@ fn follower_accepts_the_largest_put_when_its_disk_has_just_become_low() {
         wait(&mut group, 1000);
         assert!(matches!(group.reply(ticket), Some(Outcome::Done(Ok(_)))));
     }
+}
+
+/// Another program fills the disk between two measurements, so the leader still admits the put.
+/// The reserve file covers the put, but not a segment that is allocated ahead without holes.
+#[test]
+fn leader_survives_a_put_that_exceeds_its_free_space() {
+    for start in [Group::alone, Group::led_by_a_tuned] {
+        for tune in [set_reserve, set_reserve_and_large_segments] {
+            for free_kib in [0, 50, 120] {
+                let mut group = start(tune);
+                group.disks[&A].allow_sparse_files();
+                wait(&mut group, 5000);
+                leave_free(&group, A, free_kib << 10);
+                let ticket = group.put(A, 110_000);
+                until(&mut group, |it| it.reply(ticket).is_some());
+                assert!(matches!(group.reply(ticket), Some(Outcome::Done(Ok(_)))), "{free_kib}");
+                wait(&mut group, 5000);
+            }
+        }
+    }
+}
+
+#[test]
+fn single_server_rejects_a_put_that_exceeds_its_measured_free_space() {
+    let mut group = Group::alone(set_reserve);
+    wait(&mut group, 5000);
+    leave_free(&group, A, 0);
+    wait(&mut group, 3000);
+    let ticket = group.put(A, 400_000);
+    until(&mut group, |it| it.reply(ticket).is_some());
+    assert!(matches!(group.reply(ticket), Some(Outcome::Failed(Failure::NoRoom))));
 }
