@@ -62,7 +62,10 @@ impl LocalServer {
         // Test the lock only if the process is alive, because a server that is starting exits if
         // the test holds the lock at that moment.
         let state = ps.stdout.trim_ascii().first().copied().filter(|state| *state != b'Z')?;
-        let is_locked = fs::File::open(&self.lock_file).ok()?.try_lock_shared().is_err();
+        let file = fs::File::open(&self.lock_file).ok()?;
+        let is_locked = file.try_lock_shared().is_err();
+        // Closing the file would not release the lock while a starting child process shares it.
+        drop(file.unlock());
         is_locked.then_some((pid, state == b'T'))
     }
 
