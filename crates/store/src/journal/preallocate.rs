@@ -11,7 +11,8 @@ use super::{
 };
 
 impl Journal {
-    /// Makes room for a batch of `size` bytes. Returns its size with the zeroes to write after it.
+    /// Grows the file for a batch of `size` bytes. Returns the length of the write: the batch and
+    /// its trailing zeroes.
     pub(super) fn preallocate(&mut self, size: u64) -> Result<usize, DiskError> {
         let batch_end = self.end + size;
         self.unsynced_size += size;
@@ -44,7 +45,7 @@ impl Journal {
         free_bytes.map_or(u64::MAX, |free_bytes| free_bytes.saturating_sub(2 * size))
     }
 
-    /// The preallocation step. A nearly full disk may not have the usual one.
+    /// The preallocation step, which is smaller on a nearly full disk.
     pub(super) fn fill_bytes(&self) -> u64 {
         if self.is_scarce { FIRST_BYTES } else { FILL_BYTES }
     }

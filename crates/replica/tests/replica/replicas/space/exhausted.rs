@@ -85,7 +85,7 @@ fn follower_accepts_the_largest_put_when_its_disk_has_just_become_low() {
 }
 
 /// Another program fills the disk between two measurements, so the leader still admits the put.
-/// The reserve file covers the put, but not a segment that is allocated ahead without holes.
+/// The reserve file covers the put, but not a fully allocated segment, so the files are sparse.
 #[test]
 fn leader_survives_a_put_that_exceeds_its_free_space() {
     for start in [Group::alone, Group::led_by_a_tuned] {
