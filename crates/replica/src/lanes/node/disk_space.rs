@@ -212,6 +212,10 @@ impl DiskSpace {
         mut message: Message,
     ) -> Option<Message> {
         let Body::Append { entries, .. } = &mut message.body else { return Some(message) };
+        // Raft rejects an Append of an earlier term, so its entries need no space, now or later.
+        if message.term < cx.raft.hard_state().term {
+            return Some(message);
+        }
         // A resent entry takes no space, and the leader may need its acknowledgement.
         let known_count = entries.iter().take_while(|it| cx.raft.has_entry(it.position())).count();
         let count = known_count + self.count_admitted(cx, health, &entries[known_count..]);

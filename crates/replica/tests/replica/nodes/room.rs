@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::MemberId;
+use kvraft_base::{Entry, EntryKind, MemberId, Term};
 use kvraft_kv::{DeleteRangeRequest, Request};
 use kvraft_raft::{Body, Change, Message};
 use kvraft_replica::{ClientRequest, Failure, Frame, NodeIn, NodeOptions, Stall};
@@ -338,5 +338,21 @@ fn accepted_large_entry_does_not_make_the_disk_low() {
     group.settle();
     assert!(group.is_done(ticket));
     measure(&mut group, C, 30_000);
+    assert_eq!(put(&mut group, A), Ok(()));
+}
+
+/// No leader resends such an entry, so the follower must not wait for it to fit.
+#[test]
+fn large_entry_of_an_earlier_term_does_not_make_the_disk_low() {
+    let mut group = small_group_without_b();
+    measure(&mut group, C, 30_000);
+    let prev = group.status(C).last;
+    let term = Term(prev.term.0 - 1);
+    let payload = vec![7; 20_000].into();
+    let entry = Entry::new(term, prev.index.next(), EntryKind::Command, payload);
+    let body = Body::Append { prev, commit: prev.index, entries: vec![entry] };
+    let delayed = Frame::Raft(vec![Message { from: B, to: C, term, body }]);
+    group.input_and_settle(C, vec![frame_from(B, &delayed)]);
+    assert_no_alarm(&group);
     assert_eq!(put(&mut group, A), Ok(()));
 }
